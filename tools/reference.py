@@ -58,6 +58,7 @@ SETTINGS = {
     "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",
+    "XOS_JOB_NUMBER": "Set by batch commands and the agent for the shell that starts a batch job: its short number. The program does not see it.",
     "XOS_SCRIPT": "Set for the shell that starts a job of `srun` or `salloc`, or a parallel batch job: its script. The program does not see it.",
     "XOS_STREAM_FILES": "Set by batch commands for the agent: the files of a job's input and output. The program does not see it.",
     "XOS_BATCH_DIR": "Set in a batch job: its private folder, which has the script and the list of running steps.",

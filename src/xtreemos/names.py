@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Mapping
 
 from xtreemos.errors import UsageError
 
@@ -28,6 +29,7 @@ _CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
 _RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _NUMBER = re.compile(r"[0-9]{1,19}")
+_NUMBERS = re.compile(r"([0-9]{4,10})(?:-([0-9]{4,10}))?")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 CAP_MAX = 10_000_000
 """The largest number of cores, GPUs or jobs in a cap."""
@@ -36,6 +38,10 @@ HALF_LIVES_S = (3600.0, 90 * 86400.0)
 SHARES = (0.001, 10_000.0)
 """The least and the greatest share of a member or group."""
 ARRAY_TASKS_MAX = 10_000
+SHORT_NUMBERS = range(1000, 1 << 31)
+"""The numbers that job managers give to batch jobs. They fit a 32-bit integer, and none can be taken for a signal."""
+NUMBERS_NOTE = "job-number"
+"""The note that has a job's short number, or `FIRST-LAST` for the tasks of an array."""
 TEMPORARY_FACT = "temporary_vos"
 """The attribute of nodes that know temporary VOs. Their jobs ask for it, so older nodes never get one."""
 ISOLATION_FACT = "isolation"
@@ -211,7 +217,8 @@ def reservation_id(random_bytes: bytes) -> str:
 
 def array_id(random_bytes: bytes) -> str:
     """Make the id of an array out of 8 random bytes: 45 random bits, then the number of its first task."""
-    return task_id(job_id(random_bytes), 0)
+    array = task_id(job_id(random_bytes), 0)
+    return f"jb{array[2:]}" if job_number(array) in SHORT_NUMBERS else array
 
 
 def task_id(array: str, index: int) -> str:
@@ -228,7 +235,7 @@ def task_index(job: str) -> int:
 
 
 def job_number(job: str) -> int:
-    """Return a job id as a number, for programs that know jobs by digits only.
+    """Return a job id as a long number. Programs that know jobs by digits use it for a job without a short number.
 
     If its last 15 bits are zero it is the 45 bits before them: of a single job with `--count 1`, and of an array. Else all 60 follow a one.
     """
@@ -241,6 +248,25 @@ def job_number(job: str) -> int:
 def name_of_number(number: int) -> str:
     """Return what `job_number` made a number of: a job's id, or the name of its array (a single job is an array of one)."""
     return "j" + "".join(_BASE32[number >> shift & 31] for shift in range(55 if number >> 60 else 40, -1, -5))
+
+
+def numbers_in(notes: Mapping[str, str]) -> range:
+    """Return the short numbers of a submission, one for each task; none if its note is missing or malformed."""
+    found = _NUMBERS.fullmatch(notes.get(NUMBERS_NOTE, ""))
+    numbers = range(int(found[1]), int(found[2] or found[1]) + 1) if found else range(0)
+    is_valid = 0 < len(numbers) <= ARRAY_TASKS_MAX and numbers[0] in SHORT_NUMBERS and numbers[-1] in SHORT_NUMBERS
+    return numbers if is_valid else range(0)
+
+
+def short_number(job: str, numbers: range) -> int | None:
+    """Return which of its submission's numbers a job has; None if it has none."""
+    index = task_index(job) if len(numbers) > 1 else 0
+    return numbers[index] if index < len(numbers) else None
+
+
+def has_number(job: str, numbers: range, number: int) -> bool:
+    """Tell whether a short number names a job of a submission with these numbers. The first one names all its tasks."""
+    return number in numbers and number in (numbers[0], short_number(job, numbers))
 
 
 def array_of(job: str) -> str:

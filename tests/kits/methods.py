@@ -431,6 +431,7 @@ MANAGER = (
     Row("status",               "X J + J + + J P +", lambda s: {"jobs": [s.job]}),
     Row("wait",                 "X J + J + + J P +", lambda s: {"jobs": [s.ended_job]}),
     Row("flow",                 "X + + + + + + P +", lambda s: {"flow": "none"}),
+    Row("numbers",              "X + + + + + + P +", lambda s: {"count": 1}),
     Row("service",              "X 0 + 0 + 0 0 P +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("submission",           "X 0 + 0 + 0 0 P +", _job, shows=_job_id),
     Row("kill",                 "X J + J + P J P +", lambda s: {"job": s.job, "signal": int(signal.SIGCONT)}),

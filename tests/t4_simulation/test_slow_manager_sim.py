@@ -1,6 +1,7 @@
 """Managers whose real lease lapses: one alone stays in office, and of several only the latest acts. Seeds: see `test_jobs_sim.py`."""
 
 import asyncio
+import contextlib
 import os
 
 import pytest
@@ -10,7 +11,7 @@ from kits.kv import MemoryBucket
 from kits.simjobs import Plan, World, _record, simulate
 from xtreemos.aem.manager import driver
 from xtreemos.aem.manager.events import AnswerNode, Reported
-from xtreemos.aem.manager.model import Batch, decode
+from xtreemos.aem.manager.model import Batch, NoManager, decode
 from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.fabric.lease import Lease
 from xtreemos.node.vo.runtime import LEASE_S, RESUME_S
@@ -141,6 +142,34 @@ async def grow_during_a_lapse(world):
 def test_a_slow_manager_stops_acting_when_the_grid_grows_and_another_takes_over(monkeypatch):
     world = play(grow_during_a_lapse, monkeypatch)
     assert (world.term_count(), world.stale_answers) == (2, 0)
+
+
+@pytest.mark.parametrize("compact_after", [3, driver.COMPACT_AFTER])
+def test_no_job_number_is_given_twice_across_a_stall_a_failover_and_restarts(monkeypatch, compact_after):
+    monkeypatch.setattr(driver, "COMPACT_AFTER", compact_after)
+    given = []
+
+    async def take(world):
+        while True:
+            with contextlib.suppress(NoManager):
+                given.extend(await world.client.numbers(3))
+            await asyncio.sleep(0.3)
+
+    async def story(world):
+        taking = asyncio.create_task(take(world))
+        await grow_during_a_lapse(world)
+        await asyncio.sleep(30)
+        world.delays_s.clear()
+        before = len(given)
+        for manager in world.managers:
+            manager.crash()
+            manager.start()
+        await asyncio.sleep(30)
+        taking.cancel()
+        assert len(given) > before + 30
+
+    assert play(story, monkeypatch).term_count() >= 3
+    assert given == sorted(set(given))
 
 
 def test_the_check_finds_a_manager_that_trusts_a_lapsed_lease(monkeypatch):

@@ -64,6 +64,24 @@ sbatch -D /home/local --wrap true 2>&1 | grep -o 'submit from /home/alice.demo'"
     assert lines == ["5", "0", *["big"] * 4, "not your user name", "submit from /home/alice.demo"]
 
 
+def test_numbers_are_short_and_consecutive_and_seed_replicates_differently(batch):
+    lines = batch(
+        "slurm",
+        r"""
+id=$(sbatch --parsable -W -a 1-2 -o %j.out --wrap 'awk -v s=$SLURM_JOB_ID "BEGIN { srand(s); print rand() }"')
+echo $id; sort -u $id.out $((id + 1)).out | wc -l
+sacct -X -n -P -j $id -o JobIDRaw
+xos wait $((id + 1)) && xos stat $((id + 1)) >/dev/null && xos logs $((id + 1)) >/dev/null; echo $?
+srun sh -c 'echo $SLURM_JOB_ID >own; sleep 100' 2>/dev/null &
+until [ -s own ] && [ -n "$(squeue -h -t R -j $(cat own) 2>/dev/null)" ]; do sleep 0.1; done
+squeue -h -j $(cat own) -o '%i %j'; xos run --into $(cat own) -- echo inside
+xos kill $(cat own); wait $!; echo $?""",
+    )
+    first = int(lines[0])
+    assert 1000 <= first < 100_000
+    assert lines[1:] == ["2", str(first), str(first + 1), "0", f"{first + 2} sh", "inside", "143"]
+
+
 def test_a_job_of_slurm_s_waits_for_another(batch):
     first = "id=$(sbatch --parsable --wrap 'until test -e go; do sleep 0.05; done; exit 1')"
     assert batch(

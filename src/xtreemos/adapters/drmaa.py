@@ -173,9 +173,9 @@ class Session:
             given[words[at].removeprefix("drmaa_")] = words[at + 2 : at + 2 + count]
             at += 2 + count
         order = wanted(given, tasks, os.getcwd(), os.path.expanduser("~"))
-        ids = self._jobs.submit(order)
-        self._left |= dict.fromkeys(ids)
-        return _done(*(name_of(Job(one, State.WAITING, order.label)) for one in ids))
+        jobs = self._jobs.submit_jobs(order)
+        self._left |= dict.fromkeys(job.id for job in jobs)
+        return _done(*map(name_of, jobs))
 
     def _find(self, names: Iterable[str]) -> list[Job]:
         """Return the jobs of these names, in the order in which they ended; those that are not known are left out."""

@@ -19,7 +19,8 @@ from typing import Any, NoReturn
 
 from xtreemos.aem import folders
 from xtreemos.aem.definition.keys import words_for
-from xtreemos.aem.definition.wrappers import STREAMS_VARIABLE
+from xtreemos.aem.definition.labels import NUMBERED_KINDS
+from xtreemos.aem.definition.wrappers import NUMBER_VARIABLE, STREAMS_VARIABLE
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
 from xtreemos.foundation import gpus
 from xtreemos.foundation.demands import BadArgument
@@ -89,6 +90,8 @@ def _demands(wanted: Wanted) -> list[str]:
     }
     words = [text for name, value in options.items() if value for text in (name, value)]
     words += [word for key, value in wanted.options.items() for word in words_for(key, value)]
+    if wanted.kind in NUMBERED_KINDS:
+        words += ["--env", f"{NUMBER_VARIABLE}="]
     return words if wanted.files is None else [*words, f"--files={wanted.files}"]
 
 
@@ -151,6 +154,14 @@ def submission_of(
     return extras, words, text, env
 
 
+def _accepted(wanted: Wanted, printed: bytes) -> list[Job]:
+    """Read the output of `xos sub`: a line for each job, with its id and perhaps its short number."""
+    rows = [line.split() for line in printed.decode().splitlines()]
+    first = int(rows[0][1]) if rows and rows[0][1:] else None
+    numbers, label = range(first, first + len(rows)) if first else range(0), wanted.label
+    return [Job(row[0], State.WAITING, label, numbers=numbers) for row in rows]
+
+
 def _by_id(listing: str | bytes) -> dict[str, Job]:
     jobs = map(job_of, json.loads(listing))
     return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
@@ -190,6 +201,10 @@ class Jobs:
         Raises:
             XosError: it was refused, or nobody answered; `definite` tells whether it certainly does not run.
         """
+        return [job.id for job in self.submit_jobs(wanted, warn=warn)]
+
+    def submit_jobs(self, wanted: Wanted, *, warn: Callable[[str], None] | None = None) -> list[Job]:
+        """As `submit`, but return the jobs, of which only the ids, the label and the numbers are known."""
         if not isinstance(wanted, Wanted):
             raise BadArgument(f"submit takes a Wanted, not {wanted!r:.60}", 'write Wanted(["program", "argument"])')
         extras, words, text, env = submission_of(wanted, os.environ, is_personal=is_personal_session(self._vo))
@@ -200,7 +215,7 @@ class Jobs:
             for line in done.stderr.decode(errors="replace").splitlines()[:-1]:
                 warn(line.removeprefix("xos: "))
             warn(f"the job is submitted, but its notification is not: {reports.last_error(done.returncode, done.stderr).message}")
-            return done.stdout.decode().split()
+            return _accepted(wanted, done.stdout)
         if done.returncode:
             raise reports.last_error(done.returncode, done.stderr)
         for line in done.stderr.decode(errors="replace").splitlines():
@@ -208,7 +223,7 @@ class Jobs:
                 warn(line.removeprefix("xos: "))
             elif ENV_EXCLUDE in line:  # this warning comes only once
                 logging.getLogger(__name__).warning("%s", line)
-        return done.stdout.decode().split()
+        return _accepted(wanted, done.stdout)
 
     def become_job(self, wanted: Wanted, *, terminal: bool = False) -> NoReturn:
         """Go on as a foreground job with our streams. `terminal`: the job gets one even if we have none. Raises UsageError."""

@@ -11,9 +11,9 @@ from enum import StrEnum
 from typing import Any
 
 from xtreemos.aem.definition import wrappers
-from xtreemos.aem.definition.labels import ARRAY_CHARS_MAX, LABEL_NOTE, Label, ranges, task_number
+from xtreemos.aem.definition.labels import ARRAY_CHARS_MAX, LABEL_NOTE, Label, numbers_of, ranges, task_number
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
-from xtreemos.names import job_number, task_id, task_index
+from xtreemos.names import job_number, short_number, task_id, task_index
 
 __all__ = [
     "ARRAY_CHARS_MAX", "EVALUATE", "LABEL_NOTE", "SCRIPT_VARIABLE", "Ahead", "Cap", "Job", "Label", "State", "chosen", "job_of",
@@ -108,6 +108,8 @@ class Job:
     priority: int = 0
     limits: Mapping[str, float] = field(default_factory=dict, hash=False)
     """Of a live detached job, those that it has of `wall_s`, `nodes`, and `cpus`, `memory_bytes` and `gpus` on each node."""
+    numbers: range = range(0)
+    """The short numbers of a batch job's submission, one for each task. Other jobs have none."""
 
     @property
     def name(self) -> str:
@@ -116,12 +118,14 @@ class Job:
 
     @property
     def number(self) -> int:
-        """Its id as digits; of an array's first task that of the array."""
-        return job_number(self.id)
+        """Its short number, or else its id as digits. An array's first task has the number of the array."""
+        return short_number(self.id, self.numbers) or job_number(self.id)
 
     @property
     def array_number(self) -> int:
         """The number of its array; of a single job its own."""
+        if short_number(self.id, self.numbers):
+            return self.numbers[0]
         return job_number(task_id(self.id, 0)) if self.label.tasks else self.number
 
     @property
@@ -185,6 +189,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         priority=row.get("priority") or 0,
         limits={name: value for name, value in (row.get("limits") or {}).items() if value},
         started_by=(row.get("ancestors") or [None])[-1],
+        numbers=range(0) if part else numbers_of(notes, row.get("wrapper") or row.get("command") or ""),
     )
 
 

@@ -14,7 +14,7 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument, plain_spaces
 from xtreemos.jobs.model import Job, ranges
 from xtreemos.jobs.script import Wanted, Word, word
-from xtreemos.names import name_of_number
+from xtreemos.names import SHORT_NUMBERS, name_of_number
 
 PARTITION: Final = "grid"
 """There are no queues: this name is shown where a program wants one."""
@@ -111,8 +111,9 @@ def _job_name(text: str, same_tasks: str | None, grid: Grid) -> str:
     if found is None or (int(found[1]) >> 45 and int(found[1]) >> 60 != 1):
         raise UsageError(f"{text[:40]!r} in a dependency is no job id")
     array, task = int(found[1]), found[2] or found[3]
+    name = str(array) if array in SHORT_NUMBERS else name_of_number(array)  # the agent looks a short number up
     if task is None and same_tasks is None:
-        return name_of_number(array)
+        return name
     members = [job for job in grid.jobs() if job.array_number == array]
     if same_tasks is not None:
         own = [index for one in ranges(same_tasks) for index in one] if same_tasks else [-1]
@@ -120,7 +121,7 @@ def _job_name(text: str, same_tasks: str | None, grid: Grid) -> str:
             raise UsageError(
                 f"the tasks of {text} and of this job do not correspond", "submit both arrays with the same task numbers"
             )
-        return name_of_number(array)
+        return name
     for job in members:
         if job.task == int(task or 0):
             return job.id

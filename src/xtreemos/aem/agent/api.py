@@ -43,12 +43,14 @@ from xtreemos.aem.agent.runs.submission import again, startable, submitting
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.agent.runs.submission.input import input_for
+from xtreemos.aem.agent.runs.submission.numbers import NOT_NUMBERED, wants_number
 from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
 from xtreemos.aem.definition.amendment import Changes, restated
 from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.definition.wrappers import NUMBER_VARIABLE
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, with_attested
@@ -59,7 +61,7 @@ from xtreemos.aem.status import ExitRecord, Guest, JobStatus
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.clocks import span
-from xtreemos.names import check_node, task_index
+from xtreemos.names import check_node, numbers_in, task_index
 
 POLL_S: Final = 0.2
 Warn = Callable[[str], Awaitable[None]]
@@ -72,6 +74,8 @@ class Submitted:
     jobs: Sequence[str]
     errors: Sequence[XosError] = ()
     warnings: Sequence[str] = ()
+    numbers: Sequence[int] = ()
+    """The jobs' short numbers, if the caller has asked for them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,11 +129,14 @@ class JobsApi:
         self._attacher = Attacher(core, finder)
         self._moving = moving.Moving(core, detached, finder)
         core.locator.ask_manager_by(detached.statuses_of)
+        core.take_numbers_by(detached.numbers)
 
     # -- foreground jobs: `caller` is the process whose environment, directory and terminal the job takes ----------------
 
     async def run(self, options: JobDefinition, caller: Hello) -> Run:
         """Begin to place and start a foreground job. The run's events report what happens next."""
+        if options.into and options.into[0].isdecimal():
+            options = dataclasses.replace(options, into=await self._finder.id_of(options.into))
         if self.copier and (plan := await self.copier.plan(options, caller, detached=False)):
             return await self.copier.run(plan, caller)
         return await self._core.run(options, caller)
@@ -197,11 +204,12 @@ class JobsApi:
                 await self.services.claim(spec, options)
             await wait.retry(lambda: submitting.submit(self._detached, spec, warn))
         secrets = self.secrets_warning(spec, caller)
+        numbers = numbers_in(spec.notes) if NUMBER_VARIABLE in spec.env_named else ()
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
         of_files = submitting.folder_warning(spec) or submitting.output_warning(copy.options if copy else options, spec)
-        for line in filter(None, (*of_nodes, of_files, options.remark, secrets)):
+        for line in filter(None, (*of_nodes, of_files, options.remark, secrets, NOT_NUMBERED * wants_number(spec))):
             await warn(line)
-        return Submitted(spec.tasks(), (await self.submit_specs(notices, wait)).errors)
+        return Submitted(spec.tasks(), (await self.submit_specs(notices, wait)).errors, numbers=numbers)
 
     async def change(self, names: Sequence[str], changes: Changes, *, warn: Warn) -> Sequence[XosError]:
         """Hold or release detached jobs, or change their priority or limits; return the errors of those that keep their limits.

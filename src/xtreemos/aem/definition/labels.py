@@ -9,15 +9,18 @@ from dataclasses import dataclass
 
 from xtreemos.aem.definition.wrappers import EVALUATE
 from xtreemos.errors import UsageError
-from xtreemos.names import ARRAY_TASKS_MAX
+from xtreemos.names import ARRAY_TASKS_MAX, NUMBERS_NOTE, numbers_in
 
 BATCH_SYSTEMS = ("slurm", "pbs", "sge")
 """The kinds of job that `sbatch` and `qsub` submit."""
 ARRAY_CHARS_MAX = 100
 """Longer lists of task numbers do not fit into what the VO's manager keeps of a command line (`NAME_CHARS_MAX`)."""
 _LABEL = re.compile(
-    rf"sh (?:-s|-c {re.escape(EVALUATE)}) (slurm|srun|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) (.+)"
+    rf"sh (?:-s|-c {re.escape(EVALUATE)}) (slurm|srun|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) "
+    r"(?:job-number=(?P<number>[0-9]+) )?(?P<name>.+)"
 )
+NUMBERED_KINDS = frozenset({"slurm", "srun", "pbs", "sge", "drmaa"})
+"""The interfaces that know jobs by numbers."""
 LABEL_NOTE = "label"
 """The note in which a parallel job keeps its label, because its command line begins with that of its driver."""
 
@@ -43,13 +46,19 @@ class Label:
         found = _LABEL.fullmatch(command)
         if found is None:
             return cls("", command.partition(" ")[0].rpartition("/")[2])
-        return cls(found[1], found[3], found[2].strip("-"))
+        return cls(found[1], found["name"], found[2].strip("-"))
 
     @classmethod
     def of(cls, notes: Mapping[str, str], wrapper: str, command: str) -> Label:
         """Return the label of a job that has these fields in its status."""
         label = cls.read(notes.get(LABEL_NOTE) or wrapper)
         return label if label.kind else cls.read(command)
+
+
+def numbers_of(notes: Mapping[str, str], command: str) -> range:
+    """Return the short numbers of a job's submission. Nodes report no notes of a foreground job, so its label has the number."""
+    found = None if notes else _LABEL.fullmatch(command)
+    return numbers_in({NUMBERS_NOTE: found["number"] or ""} if found else notes)
 
 
 @functools.lru_cache(64)

@@ -150,7 +150,7 @@ def as_typed(spec: JobSpec) -> JobDefinition:
     return replace(
         job,
         argv=[] if argv[:2] == ["sh", "-s"] or argv[:3] == _EVALUATE else argv,
-        env=[row for row in job.env if not row.startswith(f"{wrappers.SCRIPT_VARIABLE}=")],
+        env=[row for row in job.env if row.partition("=")[0] not in (wrappers.SCRIPT_VARIABLE, wrappers.NUMBER_VARIABLE)],
         where=query.without(job.where, [TEMPORARY_FACT]),
     )
 
@@ -293,11 +293,11 @@ def _job_script() -> re.Pattern[str]:
     folder = "|".join(map(re.escape, (wrappers.FOLDER, wrappers.PERSONAL_FOLDER)))
     return re.compile(
         r"\{\nunset [A-Z_ ]+\n(?:_driven= _s=\$XOS_JOB|_driven=\$XOS_DRIVER _s=\$\{XOS_DRIVER:-\$XOS_JOB\})\n"
-        + re.escape(wrappers.NUMBER)
-        + rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
-        + rf"(?>{plain})*(?:(?P<folder>{folder})(?:{text})?(?>{plain}|{_prologues()}|{of_logs})*)?"
-        + rf"\nexec (?P<argv>{_WORDS})(?(file) (?P=file)(?: {_WORDS})?)\n\}}\n"
-        + rf"|\{{\nexec (?P<jsdl>{_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
+        rf"{re.escape(wrappers.NUMBER)}(?:{re.escape(wrappers.SHORT_NUMBER)})?"
+        rf"(?:set -- [0-9 ]+\n_i=\$_index _count=[0-9]+\n{re.escape(wrappers.TASK)})?"
+        rf"(?>{plain})*(?:(?P<folder>{folder})(?:{text})?(?>{plain}|{_prologues()}|{of_logs})*)?"
+        rf"\nexec (?P<argv>{_WORDS})(?(file) (?P=file)(?: {_WORDS})?)\n\}}\n"
+        rf"|\{{\nexec (?P<jsdl>{_WORDS}) <{_WORD}(?: 2?>{_WORD}| 2>&1)*\n\}}\n"
     )
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from xtreemos.aem import redirect
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.names import job_number, task_index, unix_name
+from xtreemos.names import job_number, numbers_in, short_number, task_index, unix_name
 
 _PIECE: Final = re.compile(
     r"""'(?P<quoted>[^']*)'|"(?P<quote>')"|(?P<plain>[\w@%+=:,./-]+)"""
@@ -27,6 +27,8 @@ def files_of(spec: JobSpec, job: str, node: str) -> list[str]:
     values = dict(zip(("%j", "%A", "%a", "%N"), (job, job[:-3], str(index), node), strict=True))
     known = {redirect.PLACEHOLDERS[name].strip('"'): value for name, value in values.items()}
     known |= {"$_raw": str(job_number(job)), "$_job": str(job_number(spec.job)), "$USER": user}
+    if number := short_number(job, numbers := numbers_in(spec.notes)):
+        known |= {"$_raw": str(number), "$_job": str(numbers[0])}
     known["$SLURMD_NODENAME"] = "p0" if spec.drives_parts else node
     for task in itertools.islice(itertools.chain(*tasks), index, index + 1):
         known |= {"$_task": str(task), "$(($_task % 10))": str(task % 10)}

@@ -40,6 +40,14 @@ if [ $((_raw & 32767)) = 0 ]; then _raw=$_job; else _raw=$((1 << 60 | _raw)); fi
 """
 """As `names.job_number` does it, for the id in `$_s`. With `$_driven` that is the id of the array's first task."""
 
+NUMBER_VARIABLE = "XOS_JOB_NUMBER"
+"""`--env` with an empty value asks the agent for short numbers, and the agent puts the first one there. An earlier agent leaves it empty."""
+SHORT_NUMBER = f"""\
+[ -z "${NUMBER_VARIABLE}" ] || _job=${NUMBER_VARIABLE} _raw=$(({NUMBER_VARIABLE} + _index))
+unset {NUMBER_VARIABLE}
+"""
+"""Follows `NUMBER` in the script of a batch job."""
+
 TASK = """\
 while [ "$_i" -ge "$3" ]; do _i=$((_i - $3)); shift 3; done
 _task=$(($1 + _i * $2))

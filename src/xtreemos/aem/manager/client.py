@@ -36,7 +36,7 @@ from xtreemos.aem.scheduling.explanation import Ahead
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import CannotStore, StreamFull, Unreachable, is_disk_full
-from xtreemos.names import array_of
+from xtreemos.names import array_of, has_number, numbers_in
 
 SUBMIT_S_MAX = 20.0
 IN_DOUBT_S_MAX = 600.0
@@ -186,21 +186,22 @@ class JobsClient:
                 return seq
 
     async def list_jobs(
-        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
+        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False, number: int = 0
     ) -> list[dict[str, Any]]:
         """Return brief views (see Listings.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
 
         `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays. With `live`, it adds
-        only the tasks of arrays that have not ended; a manager of release 0.3 ignores that.
+        only the tasks of arrays that have not ended; a manager of release 0.3 ignores that. A short `number` selects the jobs that it names.
         """
         jobs: list[dict[str, Any]] = []
         more = True
         while more:
             behind = {"after": jobs[-1]["seq"], "after_job": jobs[-1]["job"]} if jobs else {}
             asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "live": live, "brief": True}
-            page = await self._ask("list", asked | behind)
+            page = await self._ask("list", asked | behind | ({"number": number} if number else {}))
             jobs += page["jobs"]
             more = page["more"]
+        jobs = [job for job in jobs if not number or has_number(job["job"], numbers_in(job.get("notes") or {}), number)]
         return [job for job in jobs if not array or array_of(job["job"]) == array]  # an older manager lists all
 
     async def status(self, jobs: Iterable[str]) -> list[dict[str, Any]]:
@@ -270,6 +271,16 @@ class JobsClient:
         if reply.error is not None:
             raise RemoteError(reply.error)
         return decode(msgspec.msgpack.encode(reply.result), Turn)
+
+    async def numbers(self, count: int) -> range:
+        """Return so many new short numbers; none if the manager is older than 0.5. Raises NoManager."""
+        try:
+            first = (await self._ask("numbers", {"count": count}))["first"]
+        except RemoteError as error:
+            if error.code != UsageError.code:
+                raise
+            return range(0)
+        return range(first, first + count) if first else range(0)
 
     async def service(self, name: str) -> list[str] | None:
         """Return the nodes on which one's own jobs of a service are placed; None if the manager is too old to say."""

@@ -127,7 +127,7 @@ class _Leader:
         self._last = 0
         self._first = 1
         self._rows: dict[str, Row] = {}
-        self._seq = 0
+        self._seq = self._next_number = 0
         self._usage: Usage | None = None
         self._inbox: list[Event] = []
         self._turn_begun = asyncio.Event()
@@ -183,6 +183,7 @@ class _Leader:
             usage=self._usage,
             peers=self._owner.peers,
             room_bytes=self._cleaner.room_bytes,
+            next_number=self._next_number,
         )
         for job, reason in rejected.items():
             logger.warning("job %s of the log cannot be read any more: %s", job, reason)
@@ -210,6 +211,7 @@ class _Leader:
                 self._epoch = max(self._epoch, batch.epoch + 1)
                 self._last, self._seq = message.seq, max(self._seq, batch.seq)
                 self._usage = batch.usage or self._usage
+                self._next_number = batch.next_number or self._next_number
                 self._log_bytes += len(message.data)
                 self._guest_records |= batch.guest_records
                 self._rows.update((row.job, row) for row in batch.rows)
@@ -264,7 +266,7 @@ class _Leader:
 
     def _batch(self, rows: tuple[Row, ...] = (), forget: tuple[str, ...] = (), usage: Usage | None = None) -> Batch:
         self._number += 1
-        return Batch(self._epoch, self._number, self._seq, list(rows), list(forget), usage, token=self._token)
+        return Batch(self._epoch, self._number, self._seq, list(rows), list(forget), usage, token=self._token, next_number=self._next_number)
 
     async def _try_append(self, batch: Batch) -> bool:
         """Append after what we know; False: there is more in the log than we know."""
@@ -298,7 +300,7 @@ class _Leader:
 
     async def _persist(self, rows: list[Row], forget: list[str], usage: Usage | None) -> None:
         assert self.machine is not None
-        self._epoch = self.machine.epoch
+        self._epoch, self._next_number = self.machine.epoch, self.machine.numbering.next_number
         self._cleaner.note_change()
         await self._persist_guests(self.machine.guest_records(rows))
         parts = batches_of(rows)
@@ -504,6 +506,7 @@ class _Leader:
             forget.extend(step.forget)
             send.extend(step.send)
         has_changed = rows or forget or step.usage or machine.seq != self._seq  # only `Settle`, the last event, saves the usage
+        has_changed = has_changed or machine.numbering.next_number != self._next_number
         if has_changed or not is_confirmed or any(isinstance(effect, Fence) for effect in send):
             await self._persist(list(rows.values()), forget, step.usage)
             self._confirmed_lapses = lapses

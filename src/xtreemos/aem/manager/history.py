@@ -1,4 +1,4 @@
-"""Decides when the manager forgets ended jobs. Pure, and rebuilt from the rows.
+"""Decides when the manager forgets ended jobs, and so which job numbers are free. Pure, and rebuilt from the rows.
 
 The latest jobs stay whoever ran them, so that the largest array can be awaited as a whole. Older jobs share a second allowance.
 There the user with the most jobs loses first, from the kind of which that user has most: single jobs, small arrays or large arrays.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job
-from xtreemos.names import array_of
+from xtreemos.errors import TryLater, UsageError
+from xtreemos.names import ARRAY_TASKS_MAX, NUMBERS_NOTE, array_of, numbers_in
 
 OLDER_MAX: Final = 10_000
 SMALL_ARRAY_TASKS: Final = 100
@@ -22,6 +23,9 @@ EXPIRED_MAX: Final = 5000
 """So many jobs expire at a time, because their names must fit into one message of the log."""
 OUTBOXES_MAX: Final = 64
 """For each user. Beyond that, the outbox that has sent nothing for the longest time loses its row."""
+NUMBERS_BURST: Final = 200_000
+NUMBERS_PER_S: Final = 1000
+"""A user gets NUMBERS_BURST job numbers at once, and then so many each second."""
 
 _Line = deque[tuple[float, Job]]
 """Jobs with the times of their ends, oldest first."""
@@ -108,3 +112,52 @@ class Outboxes:
     def needs(self, row: Row) -> bool:
         """Tell whether an outbox may still ask about this job."""
         return self._latest.get(row.user, {}).get(row.outbox) == (row.rank, row.job)
+
+
+class Numbering:
+    """Gives out the short numbers of one site's batch jobs. The counter wraps around, and skips those of known jobs.
+
+    An agent asks for numbers before it signs a submission, and writes them into the job's notes. They are thus part of the signed
+    record, and stay the same through every retry, move and repeated publication. A lost answer only leaves a gap. The counter is in
+    the job log before an answer leaves, so a successor continues behind it.
+
+    Job ids stay random, because the log and the nodes refuse an id that they have seen from anybody. A member can write any number into
+    a note, but numbers are looked up among one user's jobs, and a forged one only makes the counter skip it.
+    """
+
+    def __init__(self, next_number: int, own: Callable[[], range], rows: Callable[[], Iterable[Row]]) -> None:
+        """`next_number` is the counter in the log, or 0. `own` returns this site's numbers, and `rows` all its jobs."""
+        self.next_number = next_number
+        self._own, self._rows = own, rows
+        self._ahead: deque[range] | None = None
+        """The taken numbers in order. They are collected once in each round, since all later ones lie behind the counter."""
+        self._paid_s: dict[str, float] = {}
+        """By user: when the whole burst is available again."""
+
+    def take(self, user: str, count: object, now_s: float) -> int | None:
+        """Return the first of `count` new numbers in a row; None if this site has no numbers. Raises UsageError, TryLater."""
+        if type(count) is not int or not 0 < count <= ARRAY_TASKS_MAX:
+            raise UsageError(f"the parameter count is not a number from 1 to {ARRAY_TASKS_MAX}")
+        if not (own := self._own()):
+            return None
+        paid_s = max(now_s, self._paid_s.get(user, now_s)) + count / NUMBERS_PER_S
+        if paid_s - now_s > NUMBERS_BURST / NUMBERS_PER_S:
+            raise TryLater(f"a user gets at most {NUMBERS_PER_S} job numbers a second", "submit again in some seconds")
+        self._paid_s[user] = paid_s
+        first = self._free_from(self.next_number, count) if self.next_number in own else own.stop
+        if first + count > own.stop:
+            self._ahead = None
+            first = self._free_from(own.start, count)
+        if first + count > own.stop:
+            self._ahead = None
+            raise TryLater(f"there are no {count} free job numbers in a row", "submit smaller arrays, or again later")
+        self.next_number = first + count
+        return first
+
+    def _free_from(self, first: int, count: int) -> int:
+        if self._ahead is None:
+            notes = {row.notes.get(NUMBERS_NOTE, "") for row in self._rows()}
+            self._ahead = deque(sorted((numbers_in({NUMBERS_NOTE: note}) for note in notes), key=lambda one: one.start))
+        while self._ahead and self._ahead[0].start < first + count:
+            first = max(first, self._ahead.popleft().stop)
+        return first

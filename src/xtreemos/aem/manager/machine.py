@@ -60,7 +60,7 @@ from xtreemos.aem.manager.events import (
     Step,
     Submitted,
 )
-from xtreemos.aem.manager.history import History, Outboxes
+from xtreemos.aem.manager.history import History, Numbering, Outboxes
 from xtreemos.aem.manager.listings import Listings, Sources, number_of
 from xtreemos.aem.manager.model import (
     Answer,
@@ -176,6 +176,7 @@ class Machine:
         members: Callable[[], Collection[str]] = tuple,
         peers: Peers = NO_PEERS,
         room_bytes: Callable[[str], int | None] = lambda _user: None,  # see `Cleaner.room_bytes`
+        next_number: int = 0,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -219,7 +220,7 @@ class Machine:
         self._live_count, self._waiting = 0, Counter[str]()  # the latter counts queued rows, by user
         self._rows, self._forget, self._send = list[Row](), list[str](), list[Effect]()
         self._sites, self._submitters = Desk(self._for_sites(peers), epoch), Counter[str]()  # rows that are no guests, by user
-        self._listings = Listings(self._for_listings(), now_s)
+        self._listings, self.numbering = Listings(self._for_listings(), now_s), Numbering(next_number, peers.numbers, self.rows)
         self._take_over(rows, records, usage)
 
     def _for_listings(self) -> Sources:
@@ -1175,6 +1176,8 @@ class Machine:
                 jobs = self._steps.page(event.user, str(params.get("flow")), max(0, start) if isinstance(start, int) else 0, model.FLOW_ROWS_MAX)
                 room = {"room": self._room(event.user), "room_bytes": self._room_bytes(event.user)}
                 return {"jobs": [self.view(job) for job in jobs], "features": model.FEATURES, **room}
+            case "numbers":
+                return {"first": self.numbering.take(event.user, params.get("count"), self._now_s)}
             case "service":
                 return {"nodes": sorted({job.row.node for job in self._serving(event.user, str(params.get("name")))})}
             case "submission":

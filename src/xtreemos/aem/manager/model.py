@@ -463,6 +463,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     """The submissions of other sites' jobs by their `Row.seq`. Each precedes the first row that needs it."""
     token: int = 0
     """The token of the writer's lease. It equals `epoch` unless the fabric was restored from a backup."""
+    next_number: int = 0
+    """The counter of `history.Numbering`; 0 if no number was given out, and from a manager of an earlier release."""
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True):

@@ -24,7 +24,7 @@ from xtreemos.names import member_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.revocation import RevocationSet
-from xtreemos.vo.sites import CORE_SITE, Site
+from xtreemos.vo.sites import CORE_SITE, Site, job_numbers
 from xtreemos.xtreemfs.ticket import chain_judge, proven_origin
 
 log = logging.getLogger(__name__)
@@ -89,6 +89,9 @@ class Managers(Peers):
 
     def has_others(self) -> bool:
         return bool(self._runtime.sites)
+
+    def numbers(self) -> range:
+        return job_numbers(self._runtime.site, self._runtime.sites)
 
     def exists(self, site: str, /) -> bool:
         name = name_of(site)

@@ -18,7 +18,9 @@ def test_a_members_flood_of_questions_does_not_pile_up_in_the_manager(size, sent
     queue = Subscription(AsyncMock(), subjects.QUESTIONS_FILTER, "", Intake.usual(subjects.QUESTIONS_FILTER, LISTEN_MAX))
     queue.close = AsyncMock()
     leader = driver._Leader(Mock(port=Mock(listen=AsyncMock(return_value=FabricListening(Mock(), queue)))), Mock(), 1)
-    machine = Mock(seq=0, **{"on.return_value": SimpleNamespace(rows=(), forget=(), send=(), usage=None)})
+    machine = Mock(
+        seq=0, numbering=Mock(next_number=0), **{"on.return_value": SimpleNamespace(rows=(), forget=(), send=(), usage=None)}
+    )
 
     def ask(user):
         data = encode(Query(method="list", params={"name": "x" * size}))

@@ -45,8 +45,9 @@ async def run(api: JobsApi, args: JobDefinition, call: Invocation) -> int:
 
 
 async def show(submitted: Submitted, call: Invocation) -> None:
-    """Print the ids of the accepted jobs, then raise the first error, if there is one."""
-    await call.write("".join(f"{job}\n" for job in submitted.jobs))
+    """Print the ids of the accepted jobs, each with its short number if it has one. Then raise the first error, if there is one."""
+    lines = [f"{job} {number}" for job, number in zip(submitted.jobs, submitted.numbers, strict=False)] or submitted.jobs
+    await call.write("".join(f"{line}\n" for line in lines))
     if len(submitted.jobs) > 1 and len(arrays := set(map(array_of, submitted.jobs))) == 1 and call.interactive:
         await call.warn("array {0}: see `xos ps {0}`, `xos wait {0}`, `xos logs {0}`".format(*arrays))
     if submitted.errors:

@@ -207,17 +207,24 @@ class AllSitesClient(JobsClient):
         return self._clients[site] if (site := self.origin_of(job)) else self
 
     async def list_jobs(
-        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False
+        self,
+        *,
+        everybody: bool = False,
+        ended: bool = False,
+        array: str = "",
+        since_at: float | None = None,
+        live: bool = False,
+        number: int = 0,
     ) -> list[View]:
-        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live)
-        if not self.has_sites or (array and own):
+        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number)
+        if not self.has_sites or ((array or number) and own):
             return own
 
         async def ask(site: str) -> list[View]:
             client = self._clients[site]
             await asyncio.wait_for(client.ask("status", {"jobs": []}), SITE_S)  # a dead site fails sooner than a long list ends
             return await asyncio.wait_for(
-                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live), LIST_S
+                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number), LIST_S
             )
 
         return self._merged(own, await self._gather(await self._origins(everybody=everybody), ask))

@@ -14,6 +14,7 @@ from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.wire import Found, Message
 from xtreemos.aem.scheduling.queue import FairQueue
 from xtreemos.errors import Unreachable
+from xtreemos.vo.sites import CORE_NUMBERS
 
 
 class Peers:
@@ -22,6 +23,10 @@ class Peers:
     def has_others(self) -> bool:
         """Tell whether the VO has another site."""
         return False
+
+    def numbers(self) -> range:
+        """Return the job numbers that only this site gives out."""
+        return CORE_NUMBERS
 
     def key_of(self, site: str, /) -> str:
         """Return the current key of the site with this name."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from xtreemos.aem.agent.ghost.ports import Run
 from xtreemos.aem.agent.runs.control import locating, wholes
-from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, meaning_of, resolve
+from xtreemos.aem.agent.runs.control.named import Named, ids_of, mark_arrays, meaning_of, one_submission, resolve
 from xtreemos.aem.agent.runs.control.proofs import Proofs, Weight, sifted
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
@@ -19,7 +20,7 @@ from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
-from xtreemos.aem.manager.model import JobUnknown, NoManager
+from xtreemos.aem.manager.model import LISTED_S, JobUnknown, NoManager
 from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
@@ -272,8 +273,8 @@ class JobFinder:
             return []
 
     async def resolve(self, names: Iterable[str]) -> list[Named]:
-        """Translate names into job ids: an id, a task as `ARRAY.7`, or a whole array."""
-        return await resolve(names, self._detached, self._core.vo)
+        """Translate names into job ids: an id, a task as `ARRAY.7`, a whole array, or a number."""
+        return await resolve(names, self._detached, self._core.vo, lambda: self.statuses(ended_since=time.time() - LISTED_S))
 
     async def named(self, names: Iterable[str], attendance: Attendance | None = None) -> list[JobStatus]:
         """Return the jobs with these names, including those that have ended. Raises JobUnknown."""
@@ -315,7 +316,9 @@ class JobFinder:
     async def of_others(self, name: str) -> list[JobStatus]:
         """Return another user's detached job, task or array as an administrator's listing has it; [] if there is none."""
         meant = meaning_of(name, self._core.vo)
-        return list(filter(meant.covers, mark_arrays(await self._detached.of_others(meant.array or array_of(meant.job)))))
+        found = await self._detached.of_others("", meant.number) if meant.number else []
+        found = one_submission(found, meant.number) or await self._detached.of_others(meant.array or array_of(meant.job))
+        return list(filter(meant.covers, mark_arrays(found)))
 
     async def why_not_signalled(self, name: str) -> PermissionRefused | None:
         """Return the error for another user's foreground job that an administrator's listing has; None if there is none."""
@@ -366,10 +369,14 @@ class JobFinder:
 
     async def find_one(self, name: str) -> JobStatus:
         """Return the job with this name. Raises UsageError for an array."""
+        return await self.find(await self.id_of(name), name)
+
+    async def id_of(self, name: str) -> str:
+        """Return the id of the job with this name. Raises UsageError for an array."""
         [named] = await self.resolve([name])
         if len(named.jobs) > 1:
             raise is_an_array(name)
-        return await self.find(named.jobs[0], name)
+        return named.jobs[0]
 
     async def find_all(self, named: Iterable[Named], *, past: bool = False) -> dict[str, JobStatus]:
         """Return the jobs by id, as far as possible from one listing. Raises JobUnknown."""
@@ -396,4 +403,4 @@ def _unknown(name: str, late: Absent) -> XosError:
 
 def is_an_array(name: str) -> UsageError:
     """Return the error for an array in a place that takes a single job."""
-    return UsageError(f"{name} is an array", f"name one of its tasks, such as {name}.0")
+    return UsageError(f"{name} is an array", f"name one of its tasks, such as {name}{'_1' if name.isdecimal() else '.0'}")

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from xtreemos import urls
 from xtreemos.aem.status import OF_LISTING, JobStatus
-from xtreemos.errors import NotFound
-from xtreemos.names import BadName, array_of, split_name, task_index
+from xtreemos.errors import NotFound, UsageError
+from xtreemos.names import SHORT_NUMBERS, BadName, array_of, has_number, split_name, task_index
 
 _BATCH_TASK = re.compile(r"([0-9]{1,14})_([0-9]{1,15})")
 
@@ -28,6 +28,9 @@ class KnownJobs(Protocol):
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         """Return those of `jobs` that exist."""
 
+    async def with_number(self, number: int) -> list[JobStatus]:
+        """Return the jobs that a short number names."""
+
 
 class Meaning(NamedTuple):
     """A word in its short form, and the `job` or `array` that it names. `task` selects one task by the number that `sbatch` gave it."""
@@ -37,11 +40,25 @@ class Meaning(NamedTuple):
     array: str
     task: int | None = None
 
+    @property
+    def number(self) -> int:
+        """The short number that the word may be, or 0. One long number of release 0.4 in 16384 is as small, and means `array`."""
+        digits = self.word.partition("_")[0]
+        return int(digits) if digits.isdecimal() and int(digits) in SHORT_NUMBERS else 0
+
     def covers(self, status: JobStatus) -> bool:
         """Tell whether the word names this job."""
         if self.job:
             return status.job == self.job
-        return array_of(status.job) == self.array and (self.task is None or self.place(status) == task_index(status.job))
+        is_member = array_of(status.job) == self.array or self._has_number(status)
+        return is_member and (self.task is None or self.place(status) == task_index(status.job))
+
+    def _has_number(self, status: JobStatus) -> bool:
+        from xtreemos.aem.definition import labels  # a plain start does not need it
+
+        is_later_part = status.part or (status.exit or {}).get("part")
+        numbers = labels.numbers_of(status.notes, status.wrapper or status.command) if self.number else range(0)
+        return not is_later_part and has_number(status.job, numbers, self.number)
 
     def place(self, member: JobStatus) -> int | None:
         """Return the index of `task` in the array of `member`; None if the array has no such task."""
@@ -76,16 +93,48 @@ class Named:
     array: str = ""
 
 
-async def resolve(words: Iterable[str], known: KnownJobs, vo: str) -> list[Named]:
-    """Understand names of jobs of `vo`, short or as `xos://VO/jobs/NAME`, in their order.
+def one_submission(statuses: Sequence[JobStatus], number: int) -> list[JobStatus]:
+    """Return the job or the tasks that a short number means, in order, among all that have it.
+
+    `xos restart` keeps a number under a new id. Any other second use is a forgery, which must not pass for the real job.
 
     Raises:
-        BadName: a word is none. NotFound: there is no such array.
+        UsageError: the number is ambiguous.
+    """
+    if not statuses:
+        return []
+    last = max(statuses, key=lambda status: (status.first_seq, status.started_at or 0.0))
+    for other in statuses:
+        may_follow = other.has_ended and other.user == last.user and (not last.ancestors or last.started_by == other.started_by)
+        if array_of(other.job) != array_of(last.job) and not may_follow:
+            raise UsageError(f"jobs {other.job} and {last.job} both have the number {number}", "name the job by its id")
+    return sorted((one for one in statuses if array_of(one.job) == array_of(last.job)), key=lambda one: task_index(one.job))
+
+
+Listing = Callable[[], Awaitable[list[JobStatus]]]
+
+
+async def _jobs_of(meant: Meaning, known: KnownJobs, listing: Listing | None) -> tuple[str, ...]:
+    """Return the ids that a word names, whatever its `task`."""
+    if meant.job:
+        return (meant.job,)
+    found = await known.with_number(meant.number) if meant.number else []
+    if not found and meant.number and listing is not None:
+        found = [status for status in await listing() if not status.detached and meant.covers(status)]
+    return tuple(status.job for status in one_submission(found, meant.number)) or tuple(await known.tasks(meant.array))
+
+
+async def resolve(words: Iterable[str], known: KnownJobs, vo: str, listing: Listing | None = None) -> list[Named]:
+    """Understand names of jobs of `vo`, short or as `xos://VO/jobs/NAME`, in their order. `listing` has the foreground jobs.
+
+    Raises:
+        BadName: a word is none. NotFound: there is no such array. UsageError: see `one_submission`.
     """
     found = []
     for given in words:
-        word, job, array, task = meant = meaning_of(given, vo)
-        jobs = (job,) if job else tuple(await known.tasks(array))
+        word, _job, array, task = meant = meaning_of(given, vo)
+        jobs = await _jobs_of(meant, known, listing)
+        array = array_of(jobs[0]) if array and jobs else array
         if task is not None:
             places = [meant.place(status) for status in await known.statuses_of(jobs[:1])]
             jobs, array = tuple(one for one in jobs if task_index(one) in places), ""
