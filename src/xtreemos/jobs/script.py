@@ -17,8 +17,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from xtreemos.aem.definition import prologue
-from xtreemos.aem.definition.labels import BATCH_SYSTEMS
-from xtreemos.aem.definition.wrappers import FOLDER, NUMBER, PERSONAL_FOLDER, STREAMS_VARIABLE, TASK, for_personal_grid
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS, NUMBERED_KINDS
+from xtreemos.aem.definition.wrappers import (
+    FOLDER,
+    NUMBER,
+    PERSONAL_FOLDER,
+    SHORT_NUMBER,
+    STREAMS_VARIABLE,
+    TASK,
+    for_personal_grid,
+)
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
@@ -160,6 +168,8 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
     lines = [f"unset {JSON_ERRORS} {SCRIPT_VARIABLE} {STREAMS_VARIABLE}\n"]  # an agent of an earlier release passes the first on to the job
     is_driven = wanted.nodes > 1 and not foreground
     lines += ["_driven=$XOS_DRIVER _s=${XOS_DRIVER:-$XOS_JOB}\n" if is_driven else "_driven= _s=$XOS_JOB\n", NUMBER]
+    if wanted.kind in NUMBERED_KINDS:
+        lines.append(SHORT_NUMBER)
     if wanted.tasks:
         parts = ranges(wanted.tasks)
         lines.append(f"set -- {' '.join(f'{one.start} {one.step} {len(one)}' for one in parts)}\n_i=$_index _count={sum(map(len, parts))}\n{TASK}")

@@ -7,6 +7,7 @@ themselves, form the site `CORE_SITE`, whose heads are the core nodes.
 from __future__ import annotations
 
 import re
+import zlib
 from collections import Counter
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
@@ -15,6 +16,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
+from xtreemos.names import SHORT_NUMBERS
 from xtreemos.vo.grid import SiteEntry
 from xtreemos.vo.model import PublicNode, Record
 
@@ -23,6 +25,10 @@ SIZES: Final = (1, 3)
 TROUBLE_CHARS_MAX: Final = 400
 NOT_AGREED: Final = "its owner has not agreed"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+CORE_NUMBERS: Final = range(SHORT_NUMBERS.start, 100_000_000)
+"""The job numbers of the core's site. The blocks of the other sites follow."""
+_BLOCK_NUMBERS: Final = 2_000_000
+_BLOCKS: Final = 1000
 
 
 class Site(Record, frozen=True, kw_only=True):
@@ -78,6 +84,25 @@ def site_of(node: str, nodes: Nodes, sites: Sites) -> str:
     """Return the name of a node's site."""
     record = nodes.get(node)
     return record.attested.site if record is not None and not record.core and record.attested.site in sites else CORE_SITE
+
+
+def job_numbers(site: str, sites: Sites) -> range:
+    """Return the job numbers that only this site gives out; none if it is unknown, or if all blocks are taken.
+
+    A site has the block that its name selects, or the next one that no older site has. So it needs no message to the core nodes.
+    """
+    if site == CORE_SITE:
+        return CORE_NUMBERS
+    taken = set[int]()
+    for one in sorted(sites.values(), key=lambda one: (one.created_at, one.name))[:_BLOCKS]:
+        block = zlib.crc32(one.name.encode()) % _BLOCKS
+        while block in taken:
+            block = (block + 1) % _BLOCKS
+        if one.name == site:
+            first = CORE_NUMBERS.stop + block * _BLOCK_NUMBERS
+            return range(first, first + _BLOCK_NUMBERS)
+        taken.add(block)
+    return range(0)
 
 
 def heads_of(site: str, nodes: Nodes, sites: Sites) -> list[PublicNode]:

@@ -162,18 +162,18 @@ def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
         call.say(*() if order.quiet else order.notes)
         return _test(call, order)
     try:
-        ids = call.jobs.submit(order.wanted, warn=call.say)
+        jobs = call.jobs.submit_jobs(order.wanted, warn=call.say)
     except XosError as error:
         if (plain := mail.dropped(order, error)) is None:
             raise
-        order, ids = plain, call.jobs.submit(plain.wanted, warn=call.say)
+        order, jobs = plain, call.jobs.submit_jobs(plain.wanted, warn=call.say)
     if not order.quiet:  # after the grid's warnings, which matter more
         call.say(*order.notes)
-    if text := receipt(Job(ids[0], State.WAITING, order.wanted.label).array_number):
+    if text := receipt(jobs[0].array_number):
         print(text, flush=True)
     if not order.wait:
         return 0
-    call.jobs.wait(ids)
+    call.jobs.wait(ids := [job.id for job in jobs])
     known = call.jobs.look(patient=True)
     call.say(*ends_to_tell([known[job] for job in ids]), *_last_words(call, [known[job] for job in ids]))
     return max(0 if known[job].state is State.DONE else known[job].code or 1 for job in ids)

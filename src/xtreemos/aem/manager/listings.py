@@ -23,7 +23,7 @@ from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.recovery.timeouts import SAFE_S
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
-from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, task_index
+from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, has_number, numbers_in, task_index
 
 _RARE: Final = (
     "losses", "moves", "restarts", "before", "step", "ancestors", "skipped", "label", "command", "notes", "first_seq", "parts",
@@ -78,7 +78,7 @@ class Listings:
         after, limit = number_of(params, "after", 0), min(number_of(params, "limit", model.LIST_ROWS_MAX), model.LIST_ROWS_MAX)
         behind = params.get("after_job")  # tasks of one array came in one submission: go on behind this one
         index = task_index(check_job(str(behind))) if behind else ARRAY_TASKS_MAX
-        array = params.get("array")
+        array, number = params.get("array"), int(min(number_of(params, "number", 0), 1 << 31))
         views: list[dict[str, Any]] = []
         room = model.MESSAGE_BYTES_MAX
         since_at, only_live = params.get("since_at"), params.get("live")
@@ -96,9 +96,11 @@ class Listings:
                 continue
             if not (everybody or row.user == event.user) or row.guest is not None:
                 continue
+            if number and not (row.notes and has_number(row.job, numbers_in(row.notes), number)):
+                continue
             if row.state is State.ENDED and not params.get("ended"):
                 continue
-            if not (array or is_wanted(job)):
+            if not (array or number or is_wanted(job)):
                 if wanted is None:
                     wanted = {array_of(name) for name, one in self._jobs.items() if is_wanted(one)}
                 if array_of(row.job) not in wanted:

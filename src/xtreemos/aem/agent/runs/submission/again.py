@@ -22,6 +22,7 @@ import msgspec
 from xtreemos.aem import keep, redirect
 from xtreemos.aem.agent.runs.control.named import Named, ids_of, resolve
 from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.numbers import renumbered
 from xtreemos.aem.course import Course, When
 from xtreemos.aem.definition import changes, conflicts
 from xtreemos.aem.definition.amendment import restated
@@ -145,7 +146,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         anew[job] = _in_place(spec, status.seq) if keeps_id else _renamed(spec, arrays)
     stale = tuple(name for job, spec in anew.items() if spec.job == job and statuses[job].attempt for name in _checkpoints(spec))
     return Plan(
-        [_following(spec, anew) for spec in anew.values()],
+        await renumbered([_following(spec, anew) for spec in anew.values()], set(anew), detached.numbers),
         len(jobs) - failed - live,
         live,
         len(specs) - failed,

@@ -188,9 +188,17 @@ class Detached:
         """Return those of `jobs` that are detached jobs of the user."""
         return self._seen(await self._client.known(jobs))
 
-    async def of_others(self, array: str) -> list[JobStatus]:
-        """Return other users' detached jobs whose ids begin as those of `array`. The manager shows them only to an administrator."""
-        views = await self._client.list_jobs(everybody=True, ended=True, array=array)
+    async def numbers(self, count: int) -> range:
+        """See `JobsClient.numbers`."""
+        return await self._client.numbers(count)
+
+    async def with_number(self, number: int) -> list[JobStatus]:
+        """Return the user's detached jobs that a short number names."""
+        return self._seen(await self._client.list_jobs(ended=True, number=number))
+
+    async def of_others(self, array: str, number: int = 0) -> list[JobStatus]:
+        """Return other users' detached jobs with the ids of `array`, or with a short number. Only an administrator gets any."""
+        views = await self._client.list_jobs(everybody=True, ended=True, array=array, number=number)
         return [JobStatus.from_manager(view) for view in views if view["user"] != self._session.credentials.name]
 
     async def is_outage_local(self) -> bool:

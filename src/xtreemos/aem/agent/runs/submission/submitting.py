@@ -20,6 +20,7 @@ from xtreemos.aem.agent.runs.copies import localfolder
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.agent.runs.submission.numbers import numbered
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.course import Condition, Course, When
 from xtreemos.aem.definition import legacy, wrappers
@@ -71,6 +72,8 @@ async def job_of(chosen: JobDefinition, hello: Hello, core: AgentCore, detached:
     spec = await entered(core.registry, spec, keeps_folder=chosen.cwd is not None)
     if chosen.notify:
         await _check_manager(detached, chosen.notify)  # before the job is submitted, not only before its notice
+    if not chosen.why:
+        spec = await numbered(spec, detached.numbers)
     return msgspec.structs.replace(
         spec,
         stated_in=stated_in,
