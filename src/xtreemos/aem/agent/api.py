@@ -129,7 +129,7 @@ class JobsApi:
         self._attacher = Attacher(core, finder)
         self._moving = moving.Moving(core, detached, finder)
         core.locator.ask_manager_by(detached.statuses_of)
-        core.take_numbers_by(detached.numbers)
+        core.take_numbers_from(detached)
 
     # -- foreground jobs: `caller` is the process whose environment, directory and terminal the job takes ----------------
 

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import os
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -109,6 +110,9 @@ async def from_5000(count):
     return range(5000, 5000 + count)
 
 
+FROM_5000 = SimpleNamespace(numbers=from_5000)
+
+
 def asking(job=ARRAY, **fields):
     fields = {"argv": ["true"], "detached": True, "env": {NUMBER_VARIABLE: ""}, "env_named": [NUMBER_VARIABLE]} | fields
     return JobSpec(job=job, vo="demo", user="alice", **fields)
@@ -120,7 +124,7 @@ def test_the_script_the_listing_and_the_file_names_agree_on_each_task(shell, tmp
     echo = ["sh", "-c", f"echo $_job $_raw ${NUMBER_VARIABLE}"]
     wanted = Wanted(echo, kind="slurm", tasks="1-5:2", env=env, stdout=Word('"$_job"-"$_raw"'))
     text = script(wanted).encode()
-    spec = asyncio.run(numbered(asking(argv=wanted.label.words(), input=Input(data=text), count=3, cwd=str(tmp_path)), from_5000))
+    spec = asyncio.run(numbered(asking(argv=wanted.label.words(), input=Input(data=text), count=3, cwd=str(tmp_path)), FROM_5000))
     assert legacy.command_of(spec).argv == echo
     for index, task in enumerate(TASKS):
         env = {"PATH": os.environ["PATH"], "XOS_JOB": task, **spec.task(task).env}
@@ -132,7 +136,7 @@ def test_the_script_the_listing_and_the_file_names_agree_on_each_task(shell, tmp
 
 
 def test_a_foreground_job_has_its_number_in_its_label_and_only_its_first_part_answers_to_it():
-    spec = asyncio.run(numbered(asking(OTHER, argv=["sh", "-c", EVALUATE, "srun", "-", "fit"], detached=False), from_5000))
+    spec = asyncio.run(numbered(asking(OTHER, argv=["sh", "-c", EVALUATE, "srun", "-", "fit"], detached=False), FROM_5000))
     rows = [{"job": OTHER, "state": "running", "command": " ".join(spec.argv), "part": part} for part in (None, 0, 1)]
     assert [(job.name, job.number) for job in map(job_of, rows)] == [("fit", 5000), ("fit", 5000), ("fit", job_number(OTHER))]
     assert [meaning_of("5000", "demo").covers(JobStatus.from_wire(row)) for row in rows] == [True, True, False]
@@ -142,8 +146,8 @@ def test_only_a_job_that_asks_costs_a_message_and_only_once():
     async def never(_count):
         pytest.fail("the manager was asked")
 
-    for spec in (asking(env={}, env_named=[]), asking(env_named=[]), asyncio.run(numbered(asking(), from_5000))):
-        assert asyncio.run(numbered(spec, never)) is spec
+    for spec in (asking(env={}, env_named=[]), asking(env_named=[]), asyncio.run(numbered(asking(), FROM_5000))):
+        assert asyncio.run(numbered(spec, SimpleNamespace(numbers=never))) is spec
 
 
 def test_a_repeated_job_keeps_its_number_unless_it_gets_a_new_id():
@@ -154,13 +158,13 @@ def test_a_repeated_job_keeps_its_number_unless_it_gets_a_new_id():
         return range(5000, 5000 + count)
 
     specs = [asking(job, notes={NUMBERS_NOTE: "1000" if job == SINGLE else "2000-2002"}) for job in (SINGLE, *TASKS[1:])]
-    found = asyncio.run(renumbered([*specs, asking(OTHER)], {SINGLE}, take))
+    found = asyncio.run(renumbered([*specs, asking(OTHER)], {SINGLE}, SimpleNamespace(numbers=take)))
     assert [spec.notes.get(NUMBERS_NOTE) for spec in found] == ["1000", "5000-5002", "5000-5002", None]
     assert (counts, found[1].env[NUMBER_VARIABLE]) == ([3], "5000")
 
 
 def test_a_long_comment_gives_way_to_the_numbers():
-    spec = asyncio.run(numbered(asking(notes={"label": "l" * 160, "comment": "c" * 210}, count=2), from_5000))
+    spec = asyncio.run(numbered(asking(notes={"label": "l" * 160, "comment": "c" * 210}, count=2), FROM_5000))
     assert (len(repr(spec.notes)), numbers_in(spec.notes), len(spec.notes["label"])) == (NOTES_BYTES_MAX, range(5000, 5002), 160)
 
 
@@ -169,7 +173,7 @@ def test_with_an_older_manager_a_job_keeps_its_long_number():
         async def ask_manager(self, _subject, _data, _timeout_s):
             return encode(QueryReply(error=UsageError("the job manager has no method 'numbers'").to_wire()))
 
-    spec = asyncio.run(numbered(asking(), JobsClient(Port(), "alice", clock_s=float).numbers))
+    spec = asyncio.run(numbered(asking(), JobsClient(Port(), "alice", clock_s=float)))
     assert wants_number(spec)
     assert job_of({"job": ARRAY, "state": "queued", "notes": spec.notes}).number == job_number(ARRAY)
 

@@ -50,7 +50,7 @@ from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.filework import FileWork, is_confined
 from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
-from xtreemos.aem.agent.runs.submission.numbers import Take, numbered, wants_number
+from xtreemos.aem.agent.runs.submission.numbers import Source, numbered, wants_number
 from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
@@ -144,11 +144,11 @@ class AgentCore:
         self._before = weakref.WeakKeyDictionary[RemoteRun, Before]()
         self._on_full: Callable[[], None] = lambda: None
         self._beside = Tasks()
-        self._take_numbers: Take | None = None
+        self._numbers: Source | None = None
 
-    def take_numbers_by(self, take: Take) -> None:
-        """Get the short numbers of `srun` and `salloc` from `take`."""
-        self._take_numbers = take
+    def take_numbers_from(self, source: Source) -> None:
+        """Get the short numbers of `srun` and `salloc` from `source`."""
+        self._numbers = source
 
     # -- running ---------------------------------------------------------------------------------------------------------
 
@@ -231,8 +231,8 @@ class AgentCore:
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
         spec = await self.outwait(lambda: self.prepare(chosen, hello), chosen.lost_after_s)
-        if self._take_numbers is not None and wants_number(spec):
-            spec = await self.outwait(functools.partial(numbered, spec, self._take_numbers), chosen.lost_after_s)
+        if self._numbers is not None and wants_number(spec):
+            spec = await self.outwait(functools.partial(numbered, spec, self._numbers), chosen.lost_after_s)
         lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
         remarks = [f"xos: {line}" for line in lines if line]
         if before is not None and (chosen.nodes or chosen.part):

@@ -146,7 +146,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         anew[job] = _in_place(spec, status.seq) if keeps_id else _renamed(spec, arrays)
     stale = tuple(name for job, spec in anew.items() if spec.job == job and statuses[job].attempt for name in _checkpoints(spec))
     return Plan(
-        await renumbered([_following(spec, anew) for spec in anew.values()], set(anew), detached.numbers),
+        await renumbered([_following(spec, anew) for spec in anew.values()], set(anew), detached),
         len(jobs) - failed - live,
         live,
         len(specs) - failed,

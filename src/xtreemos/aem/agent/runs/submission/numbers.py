@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -10,11 +11,16 @@ from xtreemos.aem.definition.wrappers import EVALUATE, NUMBER_VARIABLE
 from xtreemos.aem.jobspec import NOTES_BYTES_MAX, JobSpec
 from xtreemos.names import NUMBERS_NOTE, array_of, numbers_in
 
-Take = Callable[[int], Awaitable[range]]
-"""Returns so many new numbers, or none."""
 NOT_NUMBERED = (
     "the job manager gives out no short numbers, so this job's number is too large for a seed; have the core nodes upgraded"
 )
+
+
+class Source(Protocol):
+    """The line to the job manager."""
+
+    async def numbers(self, count: int, /) -> range:
+        """Return so many new numbers, or none."""
 
 
 def wants_number(spec: JobSpec) -> bool:
@@ -22,19 +28,19 @@ def wants_number(spec: JobSpec) -> bool:
     return NUMBER_VARIABLE in spec.env_named and spec.env.get(NUMBER_VARIABLE) == ""
 
 
-async def numbered(spec: JobSpec, take: Take) -> JobSpec:
+async def numbered(spec: JobSpec, source: Source) -> JobSpec:
     """Return a new job or array with its numbers, if it asks for them."""
-    return _with(spec, await take(spec.count)) if wants_number(spec) else spec
+    return _with(spec, await source.numbers(spec.count)) if wants_number(spec) else spec
 
 
-async def renumbered(specs: Sequence[JobSpec], old_ids: set[str], take: Take) -> list[JobSpec]:
+async def renumbered(specs: Sequence[JobSpec], old_ids: set[str], source: Source) -> list[JobSpec]:
     """Return repeated jobs, of which those with a new id have new numbers. The tasks of one array share a range again."""
     ranges: dict[str, range] = {}
     found = []
     for spec in specs:
         count = 0 if spec.job in old_ids else len(numbers_in(spec.notes))
         if count and array_of(spec.job) not in ranges:
-            ranges[array_of(spec.job)] = await take(count)
+            ranges[array_of(spec.job)] = await source.numbers(count)
         found.append(_with(spec, ranges[array_of(spec.job)]) if count else spec)
     return found
 

@@ -73,7 +73,7 @@ async def job_of(chosen: JobDefinition, hello: Hello, core: AgentCore, detached:
     if chosen.notify:
         await _check_manager(detached, chosen.notify)  # before the job is submitted, not only before its notice
     if not chosen.why:
-        spec = await numbered(spec, detached.numbers)
+        spec = await numbered(spec, detached)
     return msgspec.structs.replace(
         spec,
         stated_in=stated_in,
