@@ -230,9 +230,9 @@ def test_a_flow_of_the_console_sees_only_the_volumes(grid, page):
 
 def test_a_terminal_explains_only_its_own_jobs_and_names_the_pages_of_other_commands(grid):
     def typed(line):
-        return grid.sh(f"xos run --env=XOS_INTERACTIVE=1 -- bash -c '{line}'")
+        return grid.sh(f"xos run --node n2 --env=XOS_INTERACTIVE=1 -- bash -c '{line}'")
 
-    other = grid.out("xos sub --begin 1h -- true").strip()
+    other = grid.out("xos sub --begin 1h --on node==n1 -- true").strip()
     own = typed("j=$(xos sub --begin 1h -- true) && xos why $j && xos kill $j && xos why -- true")
     assert own.returncode == 0, own.stderr
     assert b"no job" in typed(f"xos why {other}").stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -104,7 +105,7 @@ def test_more_time_is_refused_by_the_owners_rules_and_to_the_job_itself(grid):
     held = grid.out("xos sub --hold -- true").strip()
     job = grid.out(f"xos sub --node n2 --time 10m -- sh -c '{program}' {held} </dev/null").strip()
     until(lambda: b"done" in grid.sh(f"xos logs {job}").stdout, "the job has tried")
-    assert grid.out(f"xos logs {job} 2>&1").count("there is no detached job") == 2
+    assert re.search("cannot hold or change itself\n.*there is no detached job", grid.out(f"xos logs {job} 2>&1"))
     rules = grid.file("n2", "/var/lib/xtreemos/node/policy.cedar")
     rules.write_text(RULE)
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import subprocess
@@ -107,7 +108,7 @@ def test_a_session_submits_jobs_that_survive_the_logout_and_has_only_a_jobs_righ
     def out(command):
         return grid.out(command, user="bob").strip()
 
-    other = out("xos sub -- sleep 1000")
+    other = out("xos sub --on node==n1 -- sleep 1000")
     try:
         waiting = "until rm t5-go 2>&-; do sleep 0.2; done; echo survived"
         number = out(ssh(f"sbatch --parsable -o t5-session.out --wrap '{waiting}'"))
@@ -121,6 +122,47 @@ def test_a_session_submits_jobs_that_survive_the_logout_and_has_only_a_jobs_righ
         until(lambda: out("cat t5-session.out") == "survived", "the job's output")
     finally:
         grid.sh(f"xos kill {other}; rm -f t5-session.out", user="bob")
+
+
+def test_a_session_lists_reads_and_cancels_the_jobs_of_a_login_and_singletons_wait_for_them(grid, ssh):
+    sbatch = "sbatch --parsable -J t5-one -o /dev/null"
+    number = grid.out(f"xos batch {sbatch} -w n1 --wrap 'sleep 1000'").strip()
+    ended = grid.out("j=$(xos sub --node n1 -- echo written) && xos wait $j && echo $j").strip()
+    try:
+        twins = f"{sbatch} -d singleton --wrap 'sleep 1000' & " * 2
+        assert grid.out(ssh(f"xos logs {ended}; {{ {twins} wait; }} >/dev/null")) == "written\n"
+        until(lambda: grid.out(ssh(f"squeue -h -j {number} -o %t")) == "R\n", "the first job runs")
+        listed = grid.out(ssh(f"squeue -h -n t5-one -o %r; scancel {number}"))
+        assert sorted(listed.split()) == ["Dependency", "Dependency", "None"]
+        until(lambda: sorted(grid.out("xos batch squeue -h -n t5-one -o %t").split()) == ["PD", "R"], "one twin runs")
+    finally:
+        grid.sh("xos batch scancel -n t5-one")
+
+
+@pytest.mark.guard
+def test_a_session_says_that_confined_jobs_are_hidden_and_can_neither_read_nor_cancel_them(grid, ssh):
+    grid.out("xos batch sbatch -J t5-away -o /dev/null -x n2 --wrap 'sleep 1000'")
+    job = grid.out("xos sub --on node==n1 -- echo secret").strip()
+    try:
+        script = f"squeue -h -n t5-away; scancel -n t5-away; echo $?; xos logs {job}; echo $?; xos ps --json | grep -c t5-away"
+        done = grid.sh(ssh(script))
+        assert (done.stdout.split(), done.stderr.count(b"a session on n2 does not see")) == ([b"1", b"1", b"0"], 4), done
+        assert grid.out("xos batch squeue -h -n t5-away -o %j") == "t5-away\n"
+    finally:
+        grid.sh("xos batch scancel -n t5-away")
+
+
+def test_a_job_sees_itself_and_says_that_it_does_not_see_the_other_jobs(grid):
+    other = grid.out("xos sub --begin 1h -- true").strip()
+    try:
+        job = grid.out("xos sub -- sh -c 'xos ps --json; xos ps --json --view; xos kill $XOS_JOB; sleep 1000'").strip()
+        assert grid.sh(f"xos wait {job}").returncode == 143
+        done = grid.sh(f"xos logs {job}")
+    finally:
+        grid.sh(f"xos kill {other}")
+    plain, view = map(json.loads, done.stdout.split(b"\n", 1))
+    assert (plain, [row["job"] for row in view["jobs"]], list(view["hidden"])) == ([], [job], ["live"])
+    assert b"a job sees only itself" in done.stderr
 
 
 def test_a_small_terminal_of_the_console_submits_a_larger_job(grid):

@@ -90,7 +90,8 @@ def test_a_job_has_neither_its_users_other_jobs_nor_their_commands(grid):
         "r -- sh -s", stdin="".join(f"xos {words} </dev/null; echo $?\n" for words in tries).encode() + b"xos ps -a --json"
     )
     assert done.stdout.split() == b"1 1 1 1 1 77 77 77 77 2 69 []".split(), done
-    assert re.search(rb"needs the Python of XtreemOS|not logged in", done.stderr.splitlines()[-1])  # by where the checkout lies
+    assert re.search(rb"needs the Python of XtreemOS|not logged in", done.stderr.splitlines()[-2])  # by where the checkout lies
+    assert b"some of your jobs are hidden here" in done.stderr.splitlines()[-1]
     until(lambda: grid.row(other)["state"] == "running", "the other job runs")
 
 

@@ -24,6 +24,10 @@ BEGIN_AT_MAX = 1e11
 BEGIN_S_MAX = 14 * 24 * 3600.0
 """How far ahead a start time may lie. The ticket for a detached job's files lasts 30 days from its submission."""
 PAIRED_MAX = 16
+NAMES_MAX = 64
+NAME_CHARS_MAX = 256
+OWN_NAME = ""
+"""Among `Course.names`: the name of the waiting job itself."""
 PRIORITY_MAX = (1 << 31) - 1
 """A priority lies between the negative of this and this, which covers the range of Slurm's `--nice`."""
 
@@ -105,6 +109,8 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_held: bool = False
     priority: Priority = 0
     """These two are only the first values of the same fields of `Row`."""
+    names: list[str] = []
+    """Shell patterns, or OWN_NAME. It waits until the user's earlier jobs with such names have ended, in any way."""
 
     def __post_init__(self) -> None:
         if self.told and self.origins:
@@ -117,6 +123,8 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise UsageError(f"the start time {self.begin_at} is no number of seconds since 1970")
         if len(self.after) > AFTER_MAX:
             raise UsageError(f"a job waits for at most {AFTER_MAX} others, not {len(self.after)}")
+        if len(self.names) > NAMES_MAX or any(len(name) > NAME_CHARS_MAX for name in self.names):
+            raise UsageError(f"a job waits for at most {NAMES_MAX} names of at most {NAME_CHARS_MAX} characters")
         for job in (*self.after, *self.paired):
             check_job(job)
         if self.node is not None:

@@ -201,6 +201,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """The `JobSpec.proof` that its node has shown. It is never `reported`."""
     is_unproven: bool = False
     """Whether its node has shown no proof, although the VO requires one."""
+    is_open: bool = False
+    """Whether the interactive session that has asked may see it (`interactive.is_open`). It is never `reported`."""
     reported: tuple[str, ...] = ()
     """The names of the fields that are known, in the order of `to_wire`."""
     newer: dict[str, Any] = {}
@@ -261,6 +263,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
             seq=view.get("seq", 0),
             first_seq=view.get("first_seq") or view.get("seq", 0),
             parts=view.get("parts", 0),
+            is_open=view.get("is_open") is True,
             expected_start_at=view.get("expected_start_at"),
             reported=(*reported, "expected_start_at") if "expected_start_at" in view else reported,
         )

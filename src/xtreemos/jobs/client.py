@@ -15,11 +15,11 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from xtreemos.aem import folders
 from xtreemos.aem.definition.keys import words_for
-from xtreemos.aem.definition.labels import NUMBERED_KINDS
+from xtreemos.aem.definition.labels import NUMBERED_KINDS, awaited_name, is_awaited
 from xtreemos.aem.definition.wrappers import NUMBER_VARIABLE, STREAMS_VARIABLE
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
 from xtreemos.foundation import gpus
@@ -162,8 +162,18 @@ def _accepted(wanted: Wanted, printed: bytes) -> list[Job]:
     return [Job(row[0], State.WAITING, label, numbers=numbers) for row in rows]
 
 
-def _by_id(listing: str | bytes) -> dict[str, Job]:
-    jobs = map(job_of, json.loads(listing))
+class View(NamedTuple):
+    """The jobs that the caller sees, by id."""
+
+    jobs: dict[str, Job]
+    hidden: Mapping[str, str]
+    """Under `live` and `ended`: why such jobs of the user are missing, if any are."""
+    outage: XosError | None
+    """Why it has only the running jobs that nodes report."""
+
+
+def _by_id(rows: Iterable[Mapping[str, Any]]) -> dict[str, Job]:
+    jobs = map(job_of, rows)
     return {job.id: job for job in sorted(jobs, key=lambda job: (job.submitted_at or job.started_at or 0.0, job.id))}
 
 
@@ -211,6 +221,8 @@ class Jobs:
         done = self._call("sub", [*extras, *words], given=text, env=env)
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
+        if done.returncode and (by_ids := self._with_ids(wanted, reports.last_error(done.returncode, done.stderr))) is not None:
+            return self.submit(by_ids, warn=warn)
         if done.returncode and done.stdout and warn is not None and "notify" in wanted.options:
             for line in done.stderr.decode(errors="replace").splitlines()[:-1]:
                 warn(line.removeprefix("xos: "))
@@ -224,6 +236,15 @@ class Jobs:
             elif ENV_EXCLUDE in line:  # this warning comes only once
                 logging.getLogger(__name__).warning("%s", line)
         return _accepted(wanted, done.stdout)
+
+    def _with_ids(self, wanted: Wanted, error: XosError) -> Wanted | None:
+        """If an agent of an earlier release has refused a dependency by name, return the job with the ids of such jobs instead."""
+        names = {word: name for word in wanted.after if (name := awaited_name(word)) is not None}
+        if error.exit_code != EXIT_USAGE or not any(word[:20] in error.message for word in names):
+            return None
+        own, live = " ".join(wanted.label.name.split()), [job for job in self.look().values() if not job.state.is_end]
+        named = [f"{job.id}:any" for job in live if is_awaited(job.name, names.values(), own)]
+        return dataclasses.replace(wanted, after=[*(word for word in wanted.after if word not in names), *named])
 
     def become_job(self, wanted: Wanted, *, terminal: bool = False) -> NoReturn:
         """Go on as a foreground job with our streams. `terminal`: the job gets one even if we have none. Raises UsageError."""
@@ -246,7 +267,7 @@ class Jobs:
         """
         while True:
             try:
-                return _by_id(self._run("ps", ["--since", KEPT, "--json"]))
+                return _by_id(self.ask("ps", "--since", KEPT))
             except XosError as error:  # `xos ps` has tried for some seconds
                 if not patient or error.code != reports.NO_MANAGER:
                     raise
@@ -256,15 +277,25 @@ class Jobs:
 
         With `partial`, return the running jobs that nodes report, and the error, if the job manager does not answer.
         """
-        words = ["--since", KEPT, "--json"]
-        if (done := self._call("ps", words + ["--partial"] * partial)).returncode == EXIT_USAGE:  # an agent of an earlier release
-            done = self._call("ps", words)
+        found = self._view(["--partial"] * partial, warn)
+        return found.jobs, found.outage
+
+    def view(self, warn: Callable[[str], None], *, partial: bool = False) -> View:
+        """As `survey`, but a job that calls finds itself, too, and the result says whether jobs are hidden from the caller."""
+        return self._view([*["--partial"] * partial, "--view"], warn)
+
+    def _view(self, options: list[str], warn: Callable[[str], None]) -> View:
+        done, outage = self._call("ps", ["--since", KEPT, "--json", *options]), None
+        if done.returncode == EXIT_USAGE and options:  # an agent of an earlier release
+            return self._view(options[:-1], warn)
         if not done.returncode:
             _pass_warnings(done.stderr, warn)
-            return _by_id(done.stdout), None
-        if (error := reports.last_error(done.returncode, done.stderr)).code != reports.NO_MANAGER or not done.stdout:
-            raise error
-        return _by_id(done.stdout), error
+        elif (outage := reports.last_error(done.returncode, done.stderr)).code != reports.NO_MANAGER or not done.stdout:
+            raise outage
+        listed = json.loads(done.stdout)
+        return (
+            View(_by_id(listed["jobs"]), listed["hidden"], outage) if isinstance(listed, dict) else View(_by_id(listed), {}, outage)
+        )
 
     def wait(self, jobs: Iterable[str], timeout_s: float | None = None, *, check: bool = False) -> bool:
         """Wait until all these jobs, or this one, have ended in any way; tell whether they have.

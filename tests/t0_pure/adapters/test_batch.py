@@ -139,7 +139,7 @@ def notes(*options, text="#!/bin/sh\n"):
         ("--no-requeue", {"requeue_signal": 0}),
         (f"-d afternotok:{NUMBER},after:{NUMBERS}_3", {"after": [f"{ONE[:-3]}:failed", f"{FAILED.id}:started"]}),
         (f"-a 1,3,5 -d aftercorr:{NUMBERS}", {"after": [f"{ARRAY[:-3]}:each"]}),
-        ("-J other -d singleton", {"after": []}),
+        ("-J other -d singleton", {"after": ["singleton"]}),
     ],
 )
 def test_options_of_sbatch(options, fields):
@@ -260,8 +260,8 @@ def test_a_broken_directive_is_reported_with_its_line():
     assert "submit this script with qsub" in notes(text="#!/bin/sh\n#PBS -N x\n")
 
 
-def test_singleton_waits_for_the_live_jobs_of_its_name():
-    assert sbatch("-J", "my job", "-d", "singleton").after == [f"{ONE}:any"]
+def test_singleton_is_left_to_the_manager():
+    assert sbatch("-J", "my job", "-d", "singleton").after == ["singleton"]
 
 
 def test_a_job_may_name_an_image_and_a_step_may_not():
@@ -644,7 +644,7 @@ def test_dependencies_name_the_jobs_that_the_numbers_were_made_of():
 
 
 def test_what_clients_read_of_qstat():
-    lines, _, unknown = pbs_looking.qstat(
+    lines, _, unknown, _ = pbs_looking.qstat(
         ["-f", "-F", "json", "-x", f"{NUMBER}.grid", f"{NUMBERS}[3].grid", f"{NUMBERS}[5].grid", "7.grid"], lambda: JOBS
     )
     found = json.loads("\n".join(lines))["Jobs"]  # PSI/J, Parsl
@@ -676,7 +676,7 @@ def test_options_of_grid_engine():
     assert (array.wanted.text, array.wanted.argv, array.wanted.tasks) == (None, ["sleep", "-c", "1"], "1-3")
     assert gridengine.submitted(array, 12) == 'Your job-array 12.1-3:1 ("sleep") has been submitted'
     held = gridengine.qsub(["-hold_jid", "my*,fit", "-t", "1-4", "-tc", "2", "s.sh"], "", "/work", ENV, GRID).wanted
-    assert (held.after, held.at_once) == ([f"{ONE[:-3]}:any"], 2)
+    assert (held.after, held.at_once) == (["name=my*", "name=fit"], 2)
 
 
 def test_what_clients_read_of_grid_engine_s_qstat():

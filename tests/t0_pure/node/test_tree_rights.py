@@ -11,16 +11,18 @@ import pytest
 from kits import amendments
 from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, Part, to_wire
 from xtreemos.aem.manager.model import Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.attested import Attested
 from xtreemos.names import array_id, task_id
 from xtreemos.node.jobs.detached.nodestore import NodeStore, Offer
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.tree import door, rights
 from xtreemos.node.tree.rights import Asked, NoChildren, Rights
-from xtreemos.vo.limits import Limits
+from xtreemos.vo.limits import Limits, SessionHost
 
 A, B, C, D, E = (f"j{letter * 12}" for letter in "abcde")
 LOGIN = Caller("user", vo="demo", name="alice", roles=frozenset({"member"}))
@@ -31,7 +33,7 @@ def spec(**fields):
     return JobSpec(job=B, vo="demo", user="alice", argv=["true"], **fields)
 
 
-def is_let_in(caller, method, **params):
+def is_let_in(caller, method, confinement=None, **params):
     """Ask a node on which B, a child of A, and C run, and D, a child of A, and E have ended. A refusal must stand in the audit."""
 
     async def nothing(*_call):
@@ -41,9 +43,15 @@ def is_let_in(caller, method, **params):
     live = {f"{B}.1": SimpleNamespace(job=B, ancestors=(Ancestor(A, 1),)), f"{C}.1": SimpleNamespace(job=C, ancestors=())}
     vos = {"demo": SimpleNamespace(admission=SimpleNamespace(refuse=lambda _who, what, *_why: audited.append(what)))}
     store = NodeStore(":memory:")
-    store.accept([Offer(D, 1, "demo", "alice", "", b"", ancestors=(Ancestor(A, 1),)), Offer(E, 1, "demo", "alice", "", b"")], 0.0)
+    store.accept(
+        [
+            Offer(D, 1, "demo", "alice", "", b"", ancestors=(Ancestor(A, 1),)),
+            Offer(E, 1, "demo", "alice", "", b"", confinement=confinement),
+        ],
+        0.0,
+    )
     store.ended([Ended(job, 1, Cause.EXITED) for job in (D, E)], 1.0)
-    handler = Rights(SimpleNamespace(live=live, store=store, wait_life=nothing), vos).narrowed(nothing)
+    handler = Rights(SimpleNamespace(node="n1", live=live, store=store, wait_life=nothing), vos).narrowed(nothing)
     try:
         asyncio.run(handler(SimpleNamespace(caller=caller, method=method, params=params)))
     except NotForYou:
@@ -62,6 +70,27 @@ def test_a_job_reaches_its_descendants_only(method):
 @pytest.mark.parametrize("method", ["job.attach", "job.logs", "job.stat", "run.void"])
 def test_of_ended_jobs_a_job_reaches_its_descendants_only(method):
     assert [is_let_in(JOB, method, job=D), is_let_in(JOB, method, job=E), is_let_in(LOGIN, method, job=E)] == [True, False, True]
+
+
+def holder(limits, user="alice"):
+    return Caller("user", vo="demo", name=user, roles=frozenset({"member", f"job:{limits.line[-1]}", limits.as_role()}))
+
+
+def test_a_session_only_watches_and_signals_the_open_jobs_of_its_own_user():
+    session = Limits(line=(A,), host=SessionHost("n2", Attested(site="s1")))
+    allowed = {method for method in rights.ABOUT_ONE if is_let_in(holder(session), method, Confinement("site==s1"), job=E)}
+    assert allowed == {"job.logs", "job.signal", "job.stat", "job.wait"}
+    for method in allowed:
+        assert not is_let_in(holder(session), method, Confinement("site==s2"), job=E)
+        assert not is_let_in(holder(session), method, None, job=E)
+        assert not is_let_in(holder(session, "bob"), method, Confinement(), job=E)
+        assert not is_let_in(holder(Limits(line=(A,))), method, Confinement(), job=E)
+
+
+def test_a_job_watches_itself_but_no_job_whose_name_it_has_taken():
+    callers = [Limits(line=(A, D)), Limits(line=(C, D)), Limits(line=(A, D), is_cut=True)]
+    assert [is_let_in(holder(one), "job.logs", job=D) for one in callers] == [True, False, False]
+    assert not is_let_in(holder(callers[0]), "job.attach", job=D)
 
 
 def test_a_node_starts_no_foreground_child_that_is_wider_than_its_parent():

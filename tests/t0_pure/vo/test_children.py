@@ -14,11 +14,12 @@ from xtreemos.aem.manager.model import BadSubmission
 from xtreemos.aem.manager.signed import sign_submission, verify_submission
 from xtreemos.aem.scheduling import family
 from xtreemos.fabric import jwt
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo import children
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, NotAllowed, Revoked, TooManyAttempts
-from xtreemos.vo.limits import Limits, limits_of
+from xtreemos.vo.limits import Limits, SessionHost, limits_of
 from xtreemos.vo.model import ISSUES_MAX, Revocation
 from xtreemos.vo.revocation import RevocationSet, line_of, sid_key
 from xtreemos.vo.statement import sign_statement
@@ -241,6 +242,13 @@ def test_a_job_gets_no_wider_credentials_by_vouching_for_a_child(world, login):
         of_job(world, parent, B, limits=Limits())
     unsaid = limits_of(world.caller(of_job(world, parent, B).credentials))
     assert (unsaid.where, unsaid.wall_s, unsaid.line) == (PARENT.where, 1000, (A, B))
+
+
+def test_only_a_log_in_makes_a_job_a_session_and_only_on_its_own_node(world, login):
+    here, elsewhere = (Limits(host=SessionHost(node, Attested(site="s1"))) for node in ("n2", "n1"))
+    session = of_job(world, login, A, limits=here)
+    others = [of_job(world, login, A, limits=elsewhere), of_job(world, session, B, limits=here), of_job(world, session, B)]
+    assert [limits_of(world.caller(one.credentials)).host for one in (session, *others)] == [here.host, None, None, None]
 
 
 def test_a_line_of_children_ends_after_eight_generations_and_hides_no_ancestor(world, login):

@@ -7,13 +7,14 @@ from msgspec.structs import replace
 
 from kits.vo import START, issued_to, issued_to_node
 from xtreemos.fabric.caller import OUTLIVES
+from xtreemos.foundation.attested import Attested
 from xtreemos.node.sites.standing_in import is_of_proxy
 from xtreemos.vo import children, proxies
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, Revoked
-from xtreemos.vo.limits import Limits, bounds_of
+from xtreemos.vo.limits import Limits, SessionHost, bounds_of
 from xtreemos.vo.model import Revocation
 from xtreemos.vo.revocation import RevocationSet, line_of, sid_key, subject_key
 from xtreemos.vo.x509 import user_in, verify_node_x509, verify_x509
@@ -100,6 +101,7 @@ def test_a_head_certifies_nothing_beyond_the_users_mandate():
     own = replace(LIMITS, line=(A,))
     assert judged(limits=own).job == A
     wider = [{"where": None}, {"where": "(("}, {"volumes": None}, {"cpus": 3.0}, {"restores": "c" * 13}, {"is_cut": True}]
+    wider.append({"host": SessionHost("n4", Attested())})
     for changes in (
         *({"limits": replace(own, **one)} for one in wider),
         *({"limits": replace(own, line=line)} for line in ((), (B,), (A, ""))),

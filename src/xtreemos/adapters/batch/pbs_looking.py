@@ -14,7 +14,18 @@ from xtreemos.adapters.batch import hostlists
 from xtreemos.adapters.batch.injob import clock, moment
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, obeyed, refused
 from xtreemos.adapters.batch.pbs import VERSION
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
+from xtreemos.adapters.batch.slurm_looking import (
+    BATCH_KINDS,
+    Cancellation,
+    IsMe,
+    Listing,
+    by_id,
+    covered,
+    endable,
+    includes_caller,
+    is_whole,
+    nobody,
+)
 from xtreemos.adapters.batch.slurm_nodes import DOWN, Node
 from xtreemos.adapters.batch.tables import figure
 from xtreemos.adapters.batch.words import PARTITION
@@ -102,8 +113,10 @@ def _passes(chosen: Chosen, is_me: IsMe) -> Callable[[Job], bool]:
     return lambda job: is_meant and STATES[job.state] in letters and (job.task is not None or not arrays_only)
 
 
-def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody) -> Listing:
-    """Return what `qstat` prints. Raises UsageError."""
+def qstat(
+    words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe = nobody, hidden: Callable[[], Mapping[str, str]] = dict
+) -> Listing:
+    """Return what `qstat` prints. `hidden` returns `View.hidden` after `look`. Raises UsageError."""
     chosen, jobs = QSTAT.parse(words), list(look())
     ids = {name: _id(name) for name in chosen.words if name[:1].isdigit()}
     queues = {name.partition("@")[0] for name in chosen.words if name not in ids}
@@ -114,9 +127,11 @@ def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe =
     found = [
         job for job in filter(_passes(chosen, is_me), jobs) if not chosen.words or job.id in named or queues & {"", _queue(job)}
     ]
-    is_full = chosen.has("-f")
+    is_full, covers = chosen.has("-f"), covered({} if queues else meant, with_ended=bool(ids or chosen.uses("-x", "-H")))
     if chosen.choice("-F", ("", "json", "JSON")):
         report = {"pbs_version": "xos", "pbs_server": PARTITION, "Jobs": {job_name(job): attributes(job) for job in found}}
+        if partial := [why for kind, why in hidden().items() if kind in covers]:
+            report["partial"] = partial[0]
         lines = [json.dumps(report, indent=4)]
     elif is_full:
         lines = [line for job in found for line in (f"Job Id: {job_name(job)}", *_indented(attributes(job)), "")]
@@ -126,7 +141,7 @@ def qstat(words: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsMe =
             f"{'-' * 25} {'-' * 16} {'-' * 15} {'-' * 8} - -----",
         ]
         lines = [*head, *map(_row, found)] if found else []
-    return Listing(lines, chosen.notes(), [name for name, one in ids.items() if not meant[one]])
+    return Listing(lines, chosen.notes(), [name for name, one in ids.items() if not meant[one]], covers)
 
 
 def _row(job: Job) -> str:
@@ -181,12 +196,14 @@ def qdel(words: Sequence[str], look: Callable[[], Iterable[Job]]) -> Cancellatio
     if not chosen.words:
         raise UsageError("no job given", "write: qdel JOB...")
     if chosen.words in (["all"], ["ALL"]) and not chosen.has("-t"):
-        return Cancellation([job for job in jobs if job.label.kind in BATCH_KINDS and not job.state.is_end], [], chosen.notes())
+        return Cancellation(
+            [job for job in jobs if job.label.kind in BATCH_KINDS and not job.state.is_end], [], chosen.notes(), selects="all"
+        )
     ids = {name: _id(name, chosen.only("-t") or ("?" if chosen.has("-t") else "")) for name in chosen.words}
     meant = by_id(jobs, ids.values())
     found, errors = endable(meant)
     errors += [f"Unknown Job Id {name}" for name, one in ids.items() if not meant[one]]
-    return Cancellation(list(found.values()), errors, chosen.notes())
+    return Cancellation(list(found.values()), errors, chosen.notes(), selects="ids" if is_whole(meant) else "some")
 
 
 def pbsnodes(words: Sequence[str], rows: Callable[[], Sequence[Mapping[str, Any]]]) -> Listing:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from xtreemos.adapters.batch import hostlists, injob, tables, updates
 from xtreemos.adapters.batch.options import Table, ignored, implied, obeyed, refused
-from xtreemos.adapters.batch.slurm_looking import Listing, by_id
+from xtreemos.adapters.batch.slurm_looking import Listing, by_id, covered
 from xtreemos.adapters.batch.slurm_nodes import Node
 from xtreemos.adapters.batch.slurm_options import VERSION
 from xtreemos.adapters.batch.words import PARTITION, Grid
@@ -64,7 +64,7 @@ def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Con
     if (lines := injob.host_lines(plain, caller)) is not None:
         return Control(Listing(lines, chosen.notes()))
     if (verb := "".join(chosen.words[:1]).lower()) in updates.VERBS:
-        return Control(Listing([], chosen.notes()), update=updates.scontrol(verb, chosen.words[1:], list(grid.jobs())))
+        return Control(Listing([], chosen.notes(), covers=()), update=updates.scontrol(verb, chosen.words[1:], list(grid.jobs())))
     if plain[:1] == ["requeue"] and len(plain) > 1:
         jobs = _jobs(grid, [one for word in plain[1:] for one in word.split(",")])
         for job in jobs:
@@ -73,14 +73,15 @@ def scontrol(words: Sequence[str], caller: Mapping[str, str], grid: Grid) -> Con
                 if job.state.is_end and job.state is not State.DONE:
                     hint += f"; repeat this one with `xos sub --again {tables.job_id(job)}`"
                 raise UsageError(f"Requested operation is presently disabled for job {tables.job_id(job)}", hint)
-        return Control(Listing([], chosen.notes()), jobs)
+        return Control(Listing([], chosen.notes(), covers=()), jobs)
     if plain[:1] != ["show"] or len(plain) not in (2, 3):
         raise UsageError(f"`{' '.join(plain)[:80]}` is not possible on the grid", "see `scontrol --help`")
     entity, names = plain[1].lower(), plain[2:]
     if entity in ("config", "conf") and not names:
         return Control(Listing(_config_lines(grid), chosen.notes()))
     lines = [line for record in _records(entity, names, grid) for line in injob.record_lines(record, one_line=one_line)]
-    return Control(Listing(lines, chosen.notes()))
+    meant = by_id(grid.jobs(), names) if entity.startswith("job") else {}
+    return Control(Listing(lines, chosen.notes(), covers=covered(meant, with_ended=False)))
 
 
 def _config_lines(grid: Grid) -> list[str]:

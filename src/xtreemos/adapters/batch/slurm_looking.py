@@ -7,14 +7,14 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from xtreemos.adapters.batch import hostlists, slurm_options, tables
 from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
 from xtreemos.adapters.batch.slurm_options import INFO, VERSION
 from xtreemos.errors import UsageError
-from xtreemos.jobs.model import Ahead, Job, State
+from xtreemos.jobs.model import Ahead, Job, State, ranges
 
 BATCH_KINDS: Final = frozenset({"slurm", "srun", "pbs", "sge", "drmaa", "psij"})
 """The interfaces whose jobs `scancel` and `qdel` may end."""
@@ -95,6 +95,8 @@ class Listing(NamedTuple):
     lines: list[str]
     notes: Sequence[str] = ()
     unknown: Sequence[str] = ()
+    covers: Sequence[str] = ("live",)
+    """The keys of `View.hidden` whose jobs might belong in it."""
 
 
 def whole_jobs(jobs: Iterable[Job]) -> list[Job]:
@@ -137,6 +139,38 @@ def named(jobs: Iterable[Job], ids: Sequence[str]) -> list[Job]:
     jobs = list(jobs)
     meant = {job.id for found in by_id(jobs, ids).values() for job in found}
     return [job for job in jobs if job.id in meant]
+
+
+def is_whole(meant: Mapping[str, Sequence[Job]]) -> bool:
+    """Tell whether `by_id` has found all that its ids can mean, so that no hidden job is among them."""
+
+    def has_all(text: str, found: Sequence[Job]) -> bool:
+        if not found or found[0].task is None or not (parts := _JOB_ID.fullmatch(text)):
+            return bool(found)
+        is_one_task = bool(parts[2]) or int(parts[1]) != found[0].array_number
+        return is_one_task or parts[3] == str(found[0].task) or len(found) == _task_count(parts[3] or found[0].label.tasks)
+
+    return bool(meant) and all(has_all(text, found) for text, found in meant.items())
+
+
+def _task_count(tasks: str) -> int:
+    try:
+        return sum(map(len, ranges(tasks)))
+    except UsageError:  # `by_id` accepts lists that no array can have
+        return 0
+
+
+def covered(meant: Mapping[str, Sequence[Job]], *, with_ended: bool) -> tuple[str, ...]:
+    """Return `Listing.covers`. `meant` is the result of `by_id`, and empty if the command names no jobs."""
+    if is_whole(meant):
+        return ()
+    return ("live", "ended") if with_ended else ("live",)
+
+
+def _covered(chosen: Chosen, look: Callable[[], Iterable[Job]], states: Sequence[str]) -> tuple[str, ...]:
+    with_ended = not {one.upper() for one in states} <= tables.LIVE_STATES
+    ids = _ids(chosen.all("--jobs"))
+    return covered(by_id(look(), ids) if ids else {}, with_ended=with_ended)
 
 
 def nobody(_name: str) -> bool:
@@ -237,7 +271,9 @@ def squeue(
         running = f"{before.running_jobs} running ({before.running_cpus:g} cores)"
         waiting = f"{before.waiting_jobs} waiting ({before.waiting_cpus:g} cores)"
         chosen.remark(f"the VO's jobs ahead of {tables.job_id(jobs[0])}: {running}, {waiting}")
-    return Listing(date + tables.squeue_lines(jobs, lead, fields, header=header), chosen.notes())
+    lines = date + tables.squeue_lines(jobs, lead, fields, header=header)
+    chosen.remark(*tables.unrecorded(one.name for one in fields))
+    return Listing(lines, chosen.notes(), covers=_covered(chosen, look, states))
 
 
 def sacct(
@@ -252,7 +288,8 @@ def sacct(
     if chosen.has("--helpformat"):
         return Listing(sorted(tables.SACCT_TITLES.values()))
     start, end = (slurm_at(chosen.get(key), now_at, is_past=True) if chosen.has(key) else at for key, at in _WINDOW)
-    jobs = _selected(chosen, look, _ids(chosen.all("--state")) or ["all"], is_me)
+    states = _ids(chosen.all("--state")) or ["all"]
+    jobs = _selected(chosen, look, states, is_me)
     jobs = [
         job for job in jobs if (job.submitted_at or job.started_at or 0) <= end + CLOCKS_S and (job.ended_at or math.inf) >= start
     ]
@@ -265,6 +302,7 @@ def sacct(
     form = ",".join(forms.get(one.option.key, one.value) for one in chosen.uses("--format", *forms))
     unit = chosen.choice("--units", ("", *"KMGTP", *"kmgtp")).upper()
     widths, rows = tables.sacct_rows(jobs, form or (caller or {}).get("SACCT_FORMAT") or tables.SACCT, unit)
+    chosen.remark(*tables.unrecorded(rows[0]))
     first = chosen.has("--noheader")
     if style := chosen.uses("--parsable", "--parsable2"):
         delimiter = chosen.get("--delimiter", "|")
@@ -272,7 +310,7 @@ def sacct(
     else:
         rows.insert(1, ["-" * abs(width) for width in widths])
         lines = [tables.aligned(widths, row) for row in rows[2 * first :]]
-    return Listing(lines, chosen.notes())
+    return Listing(lines, chosen.notes(), covers=_covered(chosen, look, states))
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +323,8 @@ class Cancellation:
     signal: int | None = None
     scope: str = "all"
     quiet: bool = False
+    selects: Literal["ids", "some", "all"] = "some"
+    """Whether hidden jobs are meant: with "ids" none is, with "some" any may be, and with "all" they are."""
 
 
 def endable(meant: Mapping[str, Sequence[Job]]) -> tuple[dict[str, Job], list[str]]:
@@ -322,4 +362,6 @@ def scancel(
     found = _filtered(chosen, filter(has_state, candidates.values()), is_me, cancels=True)
     if ids and len(found) < len(candidates):
         chosen.remark(f"{len(candidates) - len(found)} of the named jobs do not match the filters, and are not cancelled")
-    return Cancellation(found, errors, chosen.notes(), signal, scope, quiet)
+    if is_whole(meant) and ids:
+        return Cancellation(found, errors, chosen.notes(), signal, scope, quiet, "ids")
+    return Cancellation(found, errors, chosen.notes(), signal, scope, quiet, "some" if ids or chosen.has("--name") else "all")

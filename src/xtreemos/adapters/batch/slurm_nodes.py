@@ -137,6 +137,15 @@ _OF_NODE: Final[dict[str, tuple[str, str, Callable[[Node], object]]]] = {
     "reason": ("E", "REASON", lambda node: node.reason or "none"),
 }
 """Columns by which nodes are grouped: name -> (letter, title, value)."""
+_UNRECORDED: Final = {
+    "allocmem": "", "allocnodes": "S", "cluster": "V", "comment": "", "cores": "Y", "disk": "d", "extra": "", "features_act": "b",
+    "gresused": "", "groups": "g", "maxcpuspernode": "B", "nodeaddr": "o", "nodeai": "A", "oversubscribe": "h", "port": "",
+    "preemptmode": "M", "priorityjobfactor": "I", "prioritytier": "p", "reservation": "i", "root": "r", "size": "s",
+    "socketcorethread": "z", "sockets": "X", "statecomplete": "", "threads": "Z", "timestamp": "H", "user": "u", "userlong": "U",
+    "version": "v", "weight": "w",
+}  # fmt: skip
+"""Slurm's other columns, with their letters."""
+_OF_NODE.update({name: (letter, name.upper(), lambda _: tables.NO_VALUE) for name, letter in _UNRECORDED.items()})
 
 
 def _aiot(nodes: Sequence[Node], total: Callable[[Node], int], busy: Callable[[Node], int]) -> str:
@@ -153,7 +162,7 @@ _OF_GROUP: Final[dict[str, tuple[str, str, Callable[[Sequence[Node]], object]]]]
     "cpusstate": ("C", "CPUS(A/I/O/T)", lambda nodes: _aiot(nodes, lambda node: node.cpus, lambda node: node.busy_cpus)),
 }
 _TITLES: Final = {name: title for name, (_, title, _) in (*_OF_NODE.items(), *_OF_GROUP.items())}
-_LETTERS: Final = {letter: name for name, (letter, _, _) in (*_OF_NODE.items(), *_OF_GROUP.items())}
+_LETTERS: Final = {letter: name for name, (letter, _, _) in (*_OF_NODE.items(), *_OF_GROUP.items()) if letter}
 
 
 def _selected(chosen: Chosen, nodes: list[Node]) -> list[Node]:
@@ -195,6 +204,8 @@ def sinfo(words: Sequence[str], rows: Callable[[], Sequence[Mapping[str, Any]]],
         lead, fields = tables.letter_fields(chosen.get("--format") or _default_format(chosen, nodes), _LETTERS)
     if unknown := [one.name for one in fields if one.name not in _TITLES]:
         raise UsageError(f"there is no column {unknown[0][:40]!r} here", f"there are: {', '.join(_TITLES)}")
+    if empty := [one.name.upper() for one in fields if one.name in _UNRECORDED]:
+        chosen.remark(f"the grid does not record {', '.join(empty)}")
     is_by_node = chosen.has("--Node")
     grouped: dict[tuple[object, ...], list[Node]] = {}
     for node in nodes:

@@ -12,6 +12,7 @@ from xtreemos.adapters.batch import hostlists
 from xtreemos.adapters.batch.injob import clock, moment
 from xtreemos.adapters.batch.options import number
 from xtreemos.adapters.batch.words import PARTITION
+from xtreemos.aem import released_texts
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, State
 
@@ -29,6 +30,7 @@ STATES: dict[State, tuple[str, str, str]] = {
     State.REFUSED: ("F", "FAILED", "BadConstraints"),
 }
 """Slurm's short and long word for each state, and its reason: one word, as programs split lines at blanks."""
+LIVE_STATES = {word for state, words in STATES.items() if not state.is_end for word in words[:2]}
 _OTHER_STATES = (
     "ALL BF BOOT_FAIL CF CONFIGURING CG COMPLETING DL DEADLINE PR PREEMPTED RD RESV_DEL_HOLD RF REQUEUE_FED RH REQUEUE_HOLD "
     "RQ REQUEUED RS RESIZING RV REVOKED SI SIGNALING SE SPECIAL_EXIT SO STAGE_OUT ST STOPPED"
@@ -71,6 +73,8 @@ def reason(job: Job) -> str:
     """Return Slurm's word for why a job waits or has ended. It is only displayed, so it may rest on the manager's wording."""
     if job.is_held:
         return "JobHeldUser"
+    if job.state is State.CANCELLED and released_texts.says_skipped(job.reason):
+        return "DependencyNeverSatisfied"
     waits = (word for pattern, word in _WAITS.items() if job.state is State.WAITING and re.search(pattern, job.reason))
     return next(waits, STATES[job.state][2])
 
@@ -156,6 +160,7 @@ COLUMNS: dict[str, Column] = {
     "alloctres": Column("TRES_ALLOC", _tres),
     "timeused": Column("TIME", lambda job: clock(_used_s(job))),
     "timelimit": Column("TIME_LIMIT", _limit),
+    "timelimitraw": Column("TimelimitRaw", lambda job: str(math.ceil(figure(job, "time") / 60) or "UNLIMITED")),
     "timeleft": Column("TIME_LEFT", lambda job: _limit(job, _used_s(job))),
     "submittime": Column("SUBMIT_TIME", lambda job: moment(job.submitted_at)),
     "starttime": Column("START_TIME", lambda job: moment(job.started_at or job.expected_start_at)),
@@ -182,12 +187,34 @@ LETTERS = {
     "k": "comment", "D": "numnodes", "C": "numcpus", "M": "timeused", "l": "timelimit", "V": "submittime", "S": "starttime",
     "e": "endtime", "L": "timeleft", "m": "minmemory", "b": "gres", "w": "wckey", "v": "reservation", "Y": "schednodes",
     "y": "nice", "Q": "prioritylong", "p": "priority",
+    "c": "mincpus", "d": "mintmpdisk", "E": "dependency", "f": "feature", "g": "groupname", "G": "groupid", "h": "oversubscribe",
+    "H": "sockets", "I": "cores", "J": "threads", "n": "reqnodelist", "o": "command", "O": "contiguous", "s": "selectjobinfo",
+    "U": "userid", "W": "licenses", "x": "excnodes", "X": "corespec", "z": "sct", "Z": "workdir",
 }  # fmt: skip
 _SACCT_TITLES = (
     "JobID JobIDRaw JobName User State Reason NodeList Partition Account QOS Comment WCKey Reservation Cluster NNodes AllocNodes "
     "ReqNodes NCPUS AllocCPUS ReqCPUS NTasks ReqMem AllocTRES ReqTRES Timelimit Submit Start End ExitCode DerivedExitCode Elapsed "
-    "ElapsedRaw TotalCPU UserCPU CPUTime CPUTimeRAW MaxRSS"
+    "ElapsedRaw TotalCPU UserCPU CPUTime CPUTimeRAW MaxRSS TimelimitRaw Priority"
 )
+_UNRECORDED_TITLES = (
+    "AdminComment AllocGRES AssocID AveCPU AveCPUFreq AveDiskRead AveDiskWrite AvePages AveRSS AveVMSize BlockID Constraints "
+    "ConsumedEnergy ConsumedEnergyRaw Container DBIndex Eligible Extra FailedNode Flags GID Group Layout Licenses MaxDiskRead "
+    "MaxDiskReadNode MaxDiskReadTask MaxDiskWrite MaxDiskWriteNode MaxDiskWriteTask MaxPages MaxPagesNode MaxPagesTask MaxRSSNode "
+    "MaxRSSTask MaxVMSize MaxVMSizeNode MaxVMSizeTask McsLabel MinCPU MinCPUNode MinCPUTask Planned PlannedCPU PlannedCPURAW QOSRAW "
+    "ReqCPUFreq ReqCPUFreqGov ReqCPUFreqMax ReqCPUFreqMin ReqGRES ReservationId Reserved Restarts ResvCPU ResvCPURAW StdErr StdIn "
+    "StdOut SubmitLine Suspended SystemComment SystemCPU TRESUsageInAve TRESUsageInMax TRESUsageInMaxNode TRESUsageInMaxTask "
+    "TRESUsageInMin TRESUsageInMinNode TRESUsageInMinTask TRESUsageInTot TRESUsageOutAve TRESUsageOutMax TRESUsageOutMaxNode "
+    "TRESUsageOutMaxTask TRESUsageOutMin TRESUsageOutMinNode TRESUsageOutMinTask TRESUsageOutTot UID WCKeyID WorkDir "
+    "ACCRUE_TIME ALLOC_SID BATCH_FLAG BOARDS_PER_NODE BURST_BUFFER BURST_BUFFER_STATE CLUSTER_FEATURE COMMAND CONTIGUOUS CORES "
+    "CORE_SPEC CPU_FREQ CPUS_PER_TASK CPUS-PER-TASK CPUS-PER-TRES DEADLINE DELAY_BOOT DEPENDENCY DERIVED_EC ELIGIBLE_TIME EXC_NODES "
+    "FEATURE GROUP_ID GROUP_NAME HET_JOB_ID HET_JOB_ID_SET HET_JOB_OFFSET LAST_SCHED_EVAL MAX_CPUS MAX_NODES MEM-PER-TRES MIN_CPUS "
+    "MIN_TIME MIN_TMP_DISK NETWORK NTPERBOARD NTPERCORE NTPERNODE NTPERSOCKET ORIGIN ORIGIN_RAW OVER_SUBSCRIBE PENDING_TIME "
+    "PREEMPT_TIME PREFER PROFILE REBOOT REQ_NODELIST REQ_SWITCH REQUEUE RESIZE_TIME RESTART_CNT RESV_PORT SCT SELECT_JOBINFO SOCKETS "
+    "SPERBOARD THREADS TRES-BIND TRES-FREQ TRES-PER-JOB TRES-PER-SOCKET TRES-PER-STEP TRES-PER-TASK USER_ID WAIT4SWITCH"
+)
+UNRECORDED = {title.lower().replace("_", ""): title for title in _UNRECORDED_TITLES.split()}
+"""The other columns of Slurm's `sacct` and `squeue`. They have no values here, and a format that has some still works."""
+NO_VALUE = "N/A"
 SACCT_TITLES = {title.lower(): title for title in _SACCT_TITLES.split()}
 SQUEUE = "%.20i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 SQUEUE_LONG = "%.20i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R"
@@ -201,9 +228,17 @@ WIDTH_MAX = 4096
 def column(name: str) -> Column:
     """Return the column of this name, in whichever case; raises UsageError."""
     known = COLUMNS.get(_SAME.get(name.lower(), name.lower()))
+    if known is None and name.lower() in UNRECORDED:
+        return Column(UNRECORDED[name.lower()], lambda _job: NO_VALUE)  # one word, as programs split lines at blanks
     if known is None:
         raise UsageError(f"there is no column {name[:40]!r} here", f"there are: {', '.join(sorted(COLUMNS))}")
     return known
+
+
+def unrecorded(names: Iterable[str]) -> list[str]:
+    """Return the remark on those of these columns that have no values, if there are any."""
+    titles = dict.fromkeys(UNRECORDED[name] for name in map(str.lower, names) if name in UNRECORDED and name not in COLUMNS)
+    return [f"the grid does not record {', '.join(titles)}"] if titles else []
 
 
 class Field(NamedTuple):
@@ -264,6 +299,8 @@ def sacct_rows(jobs: Iterable[Job], form: str, unit: str) -> tuple[list[int], li
     asked = [(name.lower(), column(name), width) for name, _, width in (one.partition("%") for one in re.findall(r"[^,\s]+", form))]
 
     def cell(name: str, one: Column, job: Job) -> str:
+        if name not in COLUMNS and name in UNRECORDED:
+            return ""
         if unit and name in ("maxrss", "reqmem"):
             return size_text(job.memory_bytes >> 10 if name == "maxrss" else figure(job, "mem") << 10, unit)
         return _limit(job, padded=True) if name == "timelimit" else one.text(job)

@@ -151,7 +151,7 @@ class Agent:
         )
         self.locality = Locality(self.registry.attested_to_show)
         self.core = AgentCore(
-            vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
+            vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool, self.registry),
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
             locality=self.locality, away=Away(self.pool, self._confirm, self.registry, roams=session.roams), issued=lambda: session.issued,
         )  # fmt: skip

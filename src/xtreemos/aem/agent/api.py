@@ -58,7 +58,7 @@ from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, Guest, JobStatus
-from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.clocks import span
 from xtreemos.names import check_node, numbers_in, task_index
@@ -535,7 +535,10 @@ class JobsApi:
         """Send a signal to the named jobs and all their descendants; return the failures. Raises NotFound: none is alive."""
         names = tuple(names)
         try:
-            return await self._signaller.to_trees(ids_of(await self._finder.resolve(names)), number, all_processes=all_processes)
+            jobs, attendance = ids_of(await self._finder.resolve(names)), Attendance()
+            errors = await self._signaller.to_trees(jobs, number, all_processes=all_processes, attendance=attendance)
+            missed = self.why_partial(one for one in finding.subtrees(attendance.hidden, jobs) if not one.has_ended)
+            return [*errors, PermissionRefused(f"a part of the tree got no signal; {missed}")] if missed else errors
         except NoManager as outage:
             results = self._unmanaged.cancel(names, number, outage, all_processes=all_processes, descendants=True)
             return [one.error async for one in results if one.error]
@@ -636,6 +639,10 @@ class JobsApi:
         """Return the nodes whose answers the listings that were made with `attendance` lack."""
         registry = self._core.registry
         return attendance.absent(await registry.attested_to_show() if registry and attendance.needs_registry else ())
+
+    def why_partial(self, hidden: Iterable[JobStatus]) -> str:
+        """Return the warning for a listing that lacks these jobs of `Attendance.hidden`; "" if there are none."""
+        return f"some of your jobs are hidden here: {self._detached.why_hidden()}" if any(hidden) else ""
 
     async def excluded(self, nodes: Iterable[Candidate]) -> set[str]:
         """Return the names of the nodes that the user's standing `--on` excludes."""

@@ -1,6 +1,6 @@
 """What the agent of jobs is to one job that calls `xos`: a log-in's parts, narrowed.
 
-All that it starts is its child, all that it sees descends from it, and it has the commands that the table marks `in_jobs`. The keys stay here, outside of the sandbox.
+All that it starts is its child, it sees itself and its descendants (a session sees more: `aem.interactive`), and it has the commands that the table marks `in_jobs`. The keys stay here, outside of the sandbox.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ from xtreemos.foundation.tools import native
 from xtreemos.names import array_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.grid import VoEntry
+from xtreemos.vo.limits import Limits
 
 if TYPE_CHECKING:
     from xtreemos.aem.shell.injob import Ghosts, JobDesk
@@ -142,7 +143,7 @@ class Kin:
         return spec
 
     def among(self, statuses: Iterable[JobStatus]) -> list[JobStatus]:
-        """Return the descendants among these jobs, and for an interactive session the detached jobs of other sessions.
+        """Return those of these jobs that the job sees: itself, its descendants, and for an interactive session the open ones.
 
         Of the descendants from before an `xos restart`, only the ended ones count.
         """
@@ -152,10 +153,27 @@ class Kin:
         return [
             one
             for one in marked
-            if one.descends_from([self.parent.spec.job])
+            if self.is_itself(one)
+            or one.descends_from([self.parent.spec.job])
             or (one.has_ended and one.descends_from(self.parent.spec.predecessors))
-            or (is_session and interactive.NOTE in one.notes)
+            or (is_session and (one.is_open or one.notes.get(interactive.NOTE) in (self.parent.node, interactive.ON_ANY_NODE)))
         ]
+
+    def is_itself(self, status: JobStatus) -> bool:
+        """Tell whether a status is that of the job, or of the parallel job of which it is a part."""
+        spec = self.parent.spec
+        if spec.part is None or status.job == spec.job:
+            return status.job == spec.job
+        is_driver = bool(status.parts and spec.ancestors) and status.job == spec.ancestors[-1].job
+        return is_driver or status.part_of == spec.part.of
+
+    def why_hidden(self, limits: Limits) -> str:
+        """Say which jobs of its user the job, whose certificate has these limits, does not see."""
+        if not interactive.is_session(self.parent.spec):
+            return "a job sees only itself and the jobs that it has started"
+        if interactive.host_of(limits) is None:
+            return "this session sees only the jobs of its node's sessions, because of its token, an outage or an earlier release"
+        return f"a session on {self.parent.node} does not see jobs that --on, --files or --within keep from it, or whose limits are unknown"
 
 
 class _Core(AgentCore):
@@ -180,7 +198,7 @@ class _Core(AgentCore):
             grid=grid,
             pool=pool,
             away=away,
-            vouch=functools.partial(vouch, session, pool),
+            vouch=functools.partial(vouch, session, pool, registry),
             carrier=native("session-carrier"),
             tickets=tickets,
             registry=registry,
@@ -291,6 +309,9 @@ class _Detached(Detached):
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         return self._kin.among(await super().statuses_of(jobs))
 
+    def why_hidden(self) -> str:
+        return self._kin.why_hidden(self._session.limits)
+
 
 class _Finder(JobFinder):
     def __init__(self, kin: Kin, core: AgentCore, detached: Detached) -> None:
@@ -309,7 +330,13 @@ class _Finder(JobFinder):
     ) -> list[JobStatus]:
         del all_users, live  # no job is an administrator, and an ended job may have live descendants
         found = await super().statuses(jobs=jobs, ended_since=ended_since, movability=movability, attendance=attendance)
-        return mark_parents(self._kin.among(found), [self._kin.parent.spec.job])
+        seen, own = self._kin.among(found), self._kin.parent.spec
+        if attendance is not None:
+            ids = {one.job for one in seen}
+            attendance.note_hidden([one for one in found if one.job not in ids])
+        if jobs is None and (attendance is None or not attendance.lists_caller or interactive.is_session(own)):
+            seen = [one for one in seen if not self._kin.is_itself(one)]  # scripts wait until this list is empty
+        return mark_parents(seen, [own.job])
 
 
 class _Api(JobsApi):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from urllib.parse import quote, unquote
 
+from xtreemos.aem.course import OWN_NAME
 from xtreemos.aem.definition.wrappers import EVALUATE
 from xtreemos.errors import UsageError
 from xtreemos.names import ARRAY_TASKS_MAX, NUMBERS_NOTE, numbers_in
@@ -23,6 +26,8 @@ NUMBERED_KINDS = frozenset({"slurm", "srun", "pbs", "sge", "drmaa"})
 """The interfaces that know jobs by numbers."""
 LABEL_NOTE = "label"
 """The note in which a parallel job keeps its label, because its command line begins with that of its driver."""
+SINGLETON = "singleton"
+_BY_NAME = "name="
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +64,23 @@ def numbers_of(notes: Mapping[str, str], command: str) -> range:
     """Return the short numbers of a job's submission. Nodes report no notes of a foreground job, so its label has the number."""
     found = None if notes else _LABEL.fullmatch(command)
     return numbers_in({NUMBERS_NOTE: found["number"] or ""} if found else notes)
+
+
+def after_name(pattern: str) -> str:
+    """Return the value of `--after` for the jobs whose names match a pattern."""
+    return _BY_NAME + quote(pattern, safe="*?[]!", errors="surrogateescape")
+
+
+def awaited_name(word: str) -> str | None:
+    """Return the entry of `Course.names` for a value of `--after`; None if the value names a job by its id."""
+    if word == SINGLETON:
+        return OWN_NAME
+    return unquote(word.removeprefix(_BY_NAME)) if word.startswith(_BY_NAME) and word != _BY_NAME else None
+
+
+def is_awaited(name: str, patterns: Iterable[str], own: str) -> bool:
+    """Tell whether the job `own` with these `Course.names` waits for jobs of a name."""
+    return any(name == own if one == OWN_NAME else fnmatch.fnmatchcase(name, one) for one in patterns)
 
 
 @functools.lru_cache(64)

@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from xtreemos.aem.scheduling.fit import names_text
+from xtreemos.aem.status import JobStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,10 @@ class Attendance:
     """Whether the queries listen for their whole time, so that no forged answer can end them early."""
     least_count: int = 0
     """How many nodes there are by the registry. A query that has fewer answers listens for its usual time, whatever they state."""
+    lists_caller: bool = False
+    """Whether a job that lists its descendants wants to find itself among them."""
+    hidden: list[JobStatus] = field(default_factory=list)
+    """The user's jobs that the calling job or session may not see. They must never be shown."""
     _has_gap: bool = False
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
@@ -63,6 +68,10 @@ class Attendance:
     def listen_in_full(self) -> None:
         """Set `hears_all`."""
         self.hears_all = True
+
+    def note_hidden(self, hidden: list[JobStatus]) -> None:
+        """Set `hidden`."""
+        self.hidden = hidden
 
     def note_query(self, answers: Sequence[str | None], node_count: int) -> None:
         """Note who has answered a query. None stands for a node of an earlier version that does not match: it gives no name."""

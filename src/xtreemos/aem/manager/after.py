@@ -5,17 +5,22 @@ manager then judges as the one before did. What it cannot find never counts as h
 unless each waits for a task of its own (`Course.paired`).
 
 Jobs of other origins (`Course.origins`) have no row here. `sites.awaiting` asks for them as long as their followers live.
+
+A dependency by name (`Course.names`) is judged last, and by one earlier submission at a time. A chain of singletons thus needs only
+linear memory, and keeps its order if a job in its middle is cancelled.
 """
 
 from __future__ import annotations
 
+import functools
 import heapq
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from xtreemos.aem import verdict
-from xtreemos.aem.course import Condition, Course, When
+from xtreemos.aem.course import OWN_NAME, Condition, Course, When
+from xtreemos.aem.definition.labels import LABEL_NOTE, Label, is_awaited
 from xtreemos.aem.manager.model import Row, State, has_failed
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.manager.sites.wire import Progress
@@ -28,6 +33,23 @@ FAILURES_TOLD = 10
 SKIPPED = "killed before it started, since "
 _Key = tuple[int, str]
 """The place of a submission, and the task if the gate is of one task only."""
+
+
+@dataclass(slots=True, eq=False)
+class _Submission:
+    """The live jobs of one submission, and the gates that wait for them by their name."""
+
+    live: dict[str, None] = field(default_factory=dict)
+    followers: dict[_Gate, None] = field(default_factory=dict)
+
+
+def _name_of(row: Row) -> str:
+    return _name_in(row.notes.get(LABEL_NOTE, ""), row.name if row.command else "", row.command or row.name)
+
+
+@functools.lru_cache(256)
+def _name_in(note: str, wrapper: str, command: str) -> str:
+    return Label.of({LABEL_NOTE: note}, wrapper, command).name
 
 
 @dataclass(slots=True, eq=False)
@@ -46,6 +68,9 @@ class _Gate:
     broken: str = ""
     origins: dict[str, str] = field(default_factory=dict)
     """The sites of the awaited jobs of other origins."""
+    names: Sequence[str] = ()
+    behind: _Submission | None = None
+    """The submission that it waits for by its name."""
 
     def hear(self, job: str, *, is_failure: bool) -> None:
         """An awaited job has ended."""
@@ -92,10 +117,53 @@ class Gates:
         self._awaiting: dict[str, dict[_Gate, None]] = {}
         self._due: dict[_Gate, None] = {}
         self._across: dict[str, dict[_Gate, str]] = {}  # by other origin: the gates that name it, with their users
+        self._named: dict[str, dict[str, dict[tuple[int, int], _Submission]]] = {}  # by user, name, and (rank, seq)
+
+    def enter(self, row: Row) -> None:
+        """Take note of a job that has not ended, for those that wait for its name."""
+        if row.guest is None:
+            namesakes = self._named.setdefault(row.user, {}).setdefault(_name_of(row), {})
+            namesakes.setdefault((row.rank, row.seq), _Submission()).live[row.job] = None
+
+    def _leave(self, row: Row) -> None:
+        name, by_name = _name_of(row), self._named.get(row.user, {})
+        if row.guest is not None or (submission := by_name.get(name, {}).get((row.rank, row.seq))) is None:
+            return
+        submission.live.pop(row.job, None)
+        if submission.live:
+            return
+        self._due.update(submission.followers)
+        del by_name[name][row.rank, row.seq]
+        if not by_name[name]:
+            del by_name[name]
+        if not by_name:
+            del self._named[row.user]
+
+    def _follows_a_name(self, gate: _Gate) -> bool:
+        """Let a gate wait for one submission with an awaited name; tell whether there is any."""
+        if not (gate.names and gate.held):
+            return False
+        if gate.behind is None or not gate.behind.live:
+            gate.behind = next(self._ahead_of(next(iter(gate.held.values())).row, gate.names), None)
+        if gate.behind is not None:
+            gate.behind.followers[gate] = None
+        return gate.behind is not None
+
+    def _ahead_of(self, own: Row, patterns: Sequence[str]) -> Iterator[_Submission]:
+        """A job that `--again` has revived keeps its rank. It also waits for later jobs that run, which cannot close a circle."""
+        by_name, own_name = self._named[own.user], _name_of(own)
+        names = [own_name] if list(patterns) == [OWN_NAME] else (name for name in by_name if is_awaited(name, patterns, own_name))
+        for name in names:
+            for (rank, _seq), one in by_name[name].items():
+                if rank < own.rank or (own.first_seq and rank > own.rank and any(map(self._has_left_queue, one.live))):
+                    yield one
+
+    def _has_left_queue(self, job: str) -> bool:
+        return (row := self._row_of(job)) is not None and row.state is not State.QUEUED
 
     def add(self, job: Job, course: Course) -> bool:
         """Take a job that has not ended; tell whether it waits here. One that was placed before has passed."""
-        if not (course.after or course.paired or course.begin_at):
+        if not (course.after or course.paired or course.begin_at or course.names):
             return False
         row = job.row
         gate = self._gates.get(self._key(row)) or self._make(row, course)
@@ -112,7 +180,7 @@ class Gates:
     def _make(self, own: Row, course: Course) -> _Gate:
         pairs: dict[str, When] = {task_id(first, task_index(own.job)): "ok" for first in course.paired}
         key, after = (own.seq, own.job if pairs else ""), course.after | pairs if pairs else course.after
-        gate = self._gates[key] = _Gate(after, course.conditions, course.begin_at)
+        gate = self._gates[key] = _Gate(after, course.conditions, course.begin_at, names=course.names)
         gate.must_fail = {array_of(name): set() for name, condition in course.conditions.items() if condition == "failed"}
         if course.begin_at:
             heapq.heappush(self._timed, (course.begin_at, key))
@@ -141,6 +209,7 @@ class Gates:
 
     def ended(self, row: Row) -> None:
         """A job has ended: one that others wait for, one that waited, or any."""
+        self._leave(row)
         for gate in self._awaiting.get(row.job, ()):
             gate.hear(row.job, is_failure=has_failed(row))
             self._due[gate] = None
@@ -151,6 +220,8 @@ class Gates:
         own.held.pop(row.job, None)
         if not own.live:
             del self._gates[self._key(row)]
+            if own.behind is not None:
+                own.behind.followers.pop(own, None)
             for site in set(own.origins.values()):
                 del self._across[site][own]
                 if not self._across[site]:
@@ -201,7 +272,7 @@ class Gates:
         while self._due:
             due, self._due = self._due, {}
             for gate in due:
-                if (why_never := gate.verdict()) is not None:
+                if (why_never := gate.verdict()) is not None and (why_never or not self._follows_a_name(gate)):
                     held, gate.held = gate.held, {}
                     yield from ((job, why_never) for job in held.values())
 
@@ -218,9 +289,9 @@ class Gates:
         gate = self._gates.get(self._key(row))
         if gate is not None and gate.begin_at and not gate.left:
             return f"waiting: its start time is in {span(max(1.0, gate.begin_at - self._now_at()))}"
-        if gate is None or not gate.left:
+        if gate is None or not (left := gate.left or (gate.behind and gate.behind.live)):
             return ""
-        first, more = next(iter(gate.left)), f" and {len(gate.left) - 1} more" if len(gate.left) > 1 else ""
+        first, more = next(iter(left)), f" and {len(left) - 1} more" if len(left) > 1 else ""
         site = gate.origins.get(first)
         return f"waiting: for job {first}{more}" + (f"; site {site} does not answer" if site in silent else "")
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem import interactive
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import BadMessage, Control, Row
 from xtreemos.aem.manager.placement import Job
@@ -48,7 +49,7 @@ def changes(order: Control, jobs: Sequence[Job], signer: Limits | None) -> dict[
     if signer.line and (order.priority or 0) > 0:
         raise PermissionRefused("a job cannot set a priority above 0", "lower the priority of its other children")
     for job in jobs:
-        if not _descends(job.row, signer):
+        if not (_descends(job.row, signer) or interactive.is_open(job.confinement, signer)):
             raise PermissionRefused(f"job {job.row.job} does not descend from job {signer.line[-1]}")
         if not filescope.is_within(job.volumes, signer.volumes):
             raise PermissionRefused(f"job {job.row.job} has more volumes than these credentials allow")

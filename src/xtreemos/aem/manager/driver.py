@@ -66,6 +66,7 @@ from xtreemos.aem.manager.model import (
 )
 from xtreemos.aem.manager.placement import Matches
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Incoming, LeaseLike, Port, Stored, orders_subject
+from xtreemos.aem.manager.role import LISTINGS
 from xtreemos.aem.manager.signed import Submission, peek_spec, reason_of
 from xtreemos.aem.manager.sites.calls import Calls
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers
@@ -459,7 +460,9 @@ class _Leader:
         query = msgspec.structs.replace(query, method=method)  # the server checked the subject, not the message
         if method == "control":
             return Asked(user, False, query, incoming, self._owner.signer_limits(user, query.role))
-        return Asked(user, bool(query.role) and "admin" in self._owner.login_roles(user, query.role), query, incoming)
+        is_admin = bool(query.role) and "admin" in self._owner.login_roles(user, query.role)
+        is_of_session = bool(query.role) and not is_admin and method in LISTINGS
+        return Asked(user, is_admin, query, incoming, self._owner.signer_limits(user, query.role) if is_of_session else None)
 
     def _announced(self, incoming: Incoming) -> Event | None:
         """Read a node's announcement of a move; the server has checked the node's name in the subject."""

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem import interactive
 from xtreemos.aem.manager import control, model
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
@@ -39,6 +40,13 @@ def number_of(params: Mapping[str, Any], name: str, default: float) -> float:
     if not isinstance(value, int | float) or not value >= 0:
         raise UsageError(f"the parameter {name} is not a number of 0 or more")
     return value
+
+
+def marked(view: dict[str, Any], job: Job, event: Asked) -> dict[str, Any]:
+    """Return a view, with `is_open` if an interactive session has signed the question and may see the job."""
+    if event.signer is not None and interactive.is_open(job.confinement or job.row.confinement, event.signer):
+        view["is_open"] = True
+    return view
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +113,7 @@ class Listings:
                     wanted = {array_of(name) for name, one in self._jobs.items() if is_wanted(one)}
                 if array_of(row.job) not in wanted:
                     continue
-            room -= len(msgspec.msgpack.encode(view := view_of(job)))
+            room -= len(msgspec.msgpack.encode(view := marked(view_of(job), job, event)))
             if len(views) >= limit or (views and room < 0):
                 return {"jobs": views, "more": True}
             views.append(view)

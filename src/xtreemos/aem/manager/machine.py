@@ -31,6 +31,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem import verdict
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import capping, control, hours, model, parallel
 from xtreemos.aem.manager.access import FileAccess
@@ -61,7 +62,7 @@ from xtreemos.aem.manager.events import (
     Submitted,
 )
 from xtreemos.aem.manager.history import History, Numbering, Outboxes
-from xtreemos.aem.manager.listings import Listings, Sources, number_of
+from xtreemos.aem.manager.listings import Listings, Sources, marked, number_of
 from xtreemos.aem.manager.model import (
     Answer,
     Ended,
@@ -324,6 +325,7 @@ class Machine:
 
     def _line_up(self, job: Job) -> None:
         """Let a job that is new to this manager wait: for other jobs, or else for a node if it has none."""
+        self._gates.enter(job.row)
         waits = job.course is not None and self._gates.add(job, job.course)
         if not waits:
             self._admit(job)
@@ -405,9 +407,9 @@ class Machine:
         name = model.short_name(spec.argv) if spec else ""
         label, command = (spec.label, model.short_name([spec.command])) if spec else ("", "")
         bad = event.reason or self._why_rejected(spec)
-        request = Request.of(spec) if spec else ANY_JOB
+        request, confinement = (Request.of(spec), Confinement.of(spec).if_short()) if spec else (ANY_JOB, None)
         for job_id in spec.tasks() if spec else [event.job]:
-            row = Row(job=job_id, user=event.user, seq=event.seq, name=name, label=label, command=command, notes=spec.notes if spec else {})
+            row = Row(job=job_id, user=event.user, seq=event.seq, name=name, label=label, command=command, notes=spec.notes if spec else {}, confinement=confinement)
             if (before := self._jobs.get(job_id)) is not None:
                 if spec is None or not _is_replaced(before.row, spec):
                     continue  # the same job id again: the first one counts
@@ -1315,7 +1317,7 @@ class Machine:
         jobs = [self._mine(event, name) for name in names]
         proof = {"ticket": ticket_of(job for job in jobs if job.user == event.user)} if params.get("ticket") else {}
         ahead = {"ahead": msgspec.to_builtins(self._scheduler.outlook.ahead(jobs[0]))} if jobs and params.get("ahead") else {}
-        return {"jobs": [self.view(job) for job in jobs], **proof, **ahead}
+        return {"jobs": [marked(self.view(job), job, event) for job in jobs], **proof, **ahead}
 
     def _wait(self, event: Asked, params: dict[str, Any]) -> dict[str, Any] | None:
         names = params.get("jobs")

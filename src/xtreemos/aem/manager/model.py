@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 
 from xtreemos.aem.course import Change, FlowStep, Priority
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.scheduling.fairshare import SavedUse
 from xtreemos.aem.scheduling.holds import Book
@@ -102,9 +103,10 @@ KEPT_SERVICES = "--always with --keep"
 AFTER_ACROSS = "--after across sites"
 CONTROL = "--hold or --priority"
 AMENDMENTS = "xos change"
+AFTER_NAMES = "dependencies by name"
 FEATURES = (
     "--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES, KEPT_SERVICES,
-    AFTER_ACROSS, CONTROL, AMENDMENTS,
+    AFTER_ACROSS, CONTROL, AMENDMENTS, AFTER_NAMES,
 )  # fmt: skip
 """What this manager obeys and managers of earlier releases would ignore. Agents ask before they submit (`features_needed`)."""
 
@@ -334,6 +336,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Its user keeps it from starting. A running job is affected only if it returns to the queue."""
     priority: int = 0
     change: Change | None = None
+    confinement: Confinement | None = None
+    """None if it is too long, or if a manager of an earlier release has written the row."""
 
     @property
     def record_seq(self) -> int:
@@ -358,6 +362,7 @@ def features_needed(spec: JobSpec) -> list[str]:
         "--label": spec.label,
         AGAIN_IN_PLACE: spec.course and spec.course.replaces,
         CONTROL: spec.course and (spec.course.is_held or spec.course.priority),
+        AFTER_NAMES: spec.course and spec.course.names,
         KEPT_SERVICES: spec.always and spec.keep_s is not None,
     }
     if spec.course is not None:

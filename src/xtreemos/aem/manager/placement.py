@@ -22,6 +22,7 @@ from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.discovery.need import ANSWER, VISITS
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.facts import Telling, received
 from xtreemos.aem.manager.model import AMENDED, AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
@@ -105,6 +106,7 @@ class Job:
     has_files: bool = False
     """It brings a ticket for its user's files."""
     volumes: Scope | None = None
+    confinement: Confinement | None = None
     record: bytes = b""
     lost_after_s: float | None = None
     """Its user's own limit for a silent node."""
@@ -269,6 +271,7 @@ class Job:
         request = _for_record(request, record)
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
+        self.confinement = Confinement.of(spec)
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
         self.is_kept, self.is_preemptible = spec.keep_s is not None, keep.is_preemptible(spec)
         self.update_request()

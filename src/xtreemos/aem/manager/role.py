@@ -15,17 +15,21 @@ from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import Issued
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential
+from xtreemos.vo.limits import limits_in
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import check_signature, read_statement, sign_statement
 
 DOMAIN: Final = b"xos-administer-v1|"
 LIFE_S: Final = 300
 RECORD_BYTES_MAX: Final = 16 * 1024
+LISTINGS: Final = ("list", "status")
+"""An interactive session signs these questions, so that the answers mark the jobs that it may see."""
 
 
 def sign_role(issued: Issued, now: int, method: str = "") -> bytes:
     """Return the statement for a question asked now; b"" if it would change nothing."""
-    if "admin" not in issued.credentials.roles and method not in ("submission", "control"):
+    roles = issued.credentials.roles
+    if not ("admin" in roles or method in ("submission", "control") or (method in LISTINGS and limits_in(roles).host)):
         return b""
     return sign_statement(DOMAIN, msgspec.msgpack.encode(now), issued.credentials.x509, issued.keys.x509)
 

@@ -22,6 +22,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, is_preempted, short_name
 from xtreemos.aem.manager.signed import peek_spec
@@ -1047,5 +1048,6 @@ def _said_of_limits(node: str, asked: JobSpec, given: JobSpec) -> list[str]:
 def _offer(spec: JobSpec, attempt: int) -> Offer:
     record = msgspec.msgpack.encode(msgspec.structs.replace(spec, proof=b""))  # checkpoints and moves take the job from it
     return Offer(
-        spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0, ancestors=spec.ancestors, proof=spec.proof
+        spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0, ancestors=spec.ancestors, proof=spec.proof,
+        confinement=Confinement.of(spec),
     )  # fmt: skip

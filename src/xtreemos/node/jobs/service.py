@@ -14,9 +14,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from xtreemos.aem import interactive
 from xtreemos.aem.jobspec import JobSpec, from_wire, to_wire
 from xtreemos.aem.scheduling.foreground import Order
-from xtreemos.aem.status import RESUMES_ONLY
+from xtreemos.aem.status import RESUMES_ONLY, JobStatus
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
@@ -31,6 +32,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.supervisor.supervise import SELF, read_pids
+from xtreemos.vo.limits import bounds_of
 
 log = logging.getLogger(__name__)
 
@@ -229,6 +231,7 @@ class JobService(Component):
         With `since_at` (seconds since 1970) also the latest 2,000 that ended since then; `more`: there may be others. A node keeps them for 7 days.
         Of these, it leaves out the jobs whose ids are in `known`.
         With `moves` those that run have `movable`, and `stays`: why not. With `prove`, see `history.Proving`, foreground jobs have `proof`.
+        For an interactive session, the jobs that it may see have `is_open`.
         """
         everybody = bool(call.params.get("everybody")) and call.caller.has_role("admin")
         theirs = [one for one in self.jobs.live.values() if one.vo == call.caller.vo and (everybody or one.user == call.caller.name)]
@@ -240,12 +243,20 @@ class JobService(Component):
         since_at, proving = call.params.get("since_at"), params_as(call, history.Proving)
         proof_of = functools.partial(self.jobs.store.proof, call.caller.vo, call.caller.name)
         if not isinstance(since_at, int | float):
-            return {"jobs": history.to_wire(rows, proving, proof_of)}
+            return {"jobs": history.to_wire(await self._marked(rows, call.caller), proving, proof_of)}
         whose = None if everybody else call.caller.name
         known = params_as(call, history.Known).known
         ended, more = await self.jobs.commit.do(self.jobs.store.history, call.caller.vo, whose, since_at, history.ROWS_MAX, known)
         rows = [*history.rows(ended, self.jobs.node, set(self.jobs.live)), *rows]
-        return {"jobs": history.to_wire(rows, proving, proof_of), "more": more}
+        return {"jobs": history.to_wire(await self._marked(rows, call.caller), proving, proof_of), "more": more}
+
+    async def _marked(self, rows: Sequence[JobStatus], caller: Caller) -> Sequence[JobStatus]:
+        """Set `is_open` where the caller is an interactive session that may see the job."""
+        limits = bounds_of(caller)
+        if interactive.host_of(limits) is None:
+            return rows
+        found = await asyncio.to_thread(lambda: [self.jobs.store.confinement(caller.vo, caller.name, one.job) for one in rows])
+        return [one.having(is_open=True) if interactive.is_open(its, limits) else one for one, its in zip(rows, found, strict=True)]
 
     async def wait(self, call: ServerCall) -> Any:
         """`job.wait {job, attempt?}` of a user: the exit record of a job, when it has ended."""

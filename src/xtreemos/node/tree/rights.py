@@ -13,11 +13,12 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from xtreemos.aem import keep
+from xtreemos.aem import interactive, keep
 from xtreemos.aem.jobspec import from_wire
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.scheduling import family
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.filescope import Scope
@@ -39,6 +40,8 @@ OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporar
 """The CDA itself keeps a job to the temporary VOs that it has created."""
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.waits", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
+WATCHING: Final = frozenset({"job.signal", "job.wait", "job.logs", "job.stat"})
+"""Those of ABOUT_ONE that put nothing into a job. A job may also use them on itself, and a session on the jobs that are open to it."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
 """A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`). It may also read that of `Limits.restores`."""
 OF_SESSIONS: Final = frozenset({"cluster.processes", "cluster.signal"})
@@ -204,10 +207,21 @@ class Rights:
         if call.method in ABOUT_CHECKPOINT - ABOUT_ONE:
             return ""
         job = str(call.params.get("job"))
+        if call.method in WATCHING and self._may_watch(caller, job):
+            return ""
         lines = [[above.job for above in one.ancestors] for one in self._jobs.live.values() if one.job == job]
         if call.method in ABOUT_ONE and all({caller.job, *own} <= set(line) for line in lines or self._jobs.store.ancestors(caller.vo, job)):
             return ""
+        if call.method in WATCHING and interactive.host_of(limits):
+            return f"job {job[:20]} is confined away from this session, or node {self._jobs.node} has no record of its limits"
         return f"job {caller.job} may start children, and ask about its descendants; nothing else"
+
+    def _may_watch(self, caller: Caller, job: str) -> bool:
+        """Tell whether a job is the caller itself, or is open to the caller as a session."""
+        limits, store = bounds_of(caller), self._jobs.store
+        if job == caller.job:  # the whole line counts, as for descendants
+            return not limits.is_cut and [*limits.line[:-1]] in store.ancestors(caller.vo, job)
+        return interactive.host_of(limits) is not None and interactive.is_open(store.confinement(caller.vo, caller.name, job), limits)
 
 
 def submission_of(jobs: LocalJobs, running: Running) -> bytes:

@@ -323,7 +323,7 @@ def test_a_change_of_a_part_of_an_array_names_the_tasks_that_were_changed_and_th
     monkeypatch.setattr(Changer, "_signed", AsyncMock())
     monkeypatch.setattr(f"{Changer.__module__}.CONFIRM_S", -1)
     warn = AsyncMock()
-    errors = asyncio.run(Changer(MagicMock(), detached).change([array], Changes(limits=Limits(wall_s=9)), warn))
+    errors = asyncio.run(Changer(MagicMock(own_job=None), detached).change([array], Changes(limits=Limits(wall_s=9)), warn))
     assert [call.args[0] for call in warn.await_args_list] + [one.message for one in errors] == [
         f"task 0 of array {array} had ended already",
         f"only tasks 4, 7-8 of array {array} got the new limits",

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos import names
 from xtreemos.aem import keep
-from xtreemos.aem.course import AFTER_MAX, Course, FlowStep
+from xtreemos.aem.course import AFTER_MAX, OWN_NAME, Course, FlowStep
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model, signed
 from xtreemos.aem.manager.events import Answered, AnswerUser, Asked, Reported, SendOrders, Settle, Submitted
@@ -62,13 +62,13 @@ class Vo:
         )
         self.on(Reported(report, None))
 
-    def submit(self, user="alice", cpus=None, keep_s=None, **course):
+    def submit(self, user="alice", cpus=None, keep_s=None, name="x", **course):
         job = names.array_id((len(self.records) + 1).to_bytes(8, "little"))
         spec = JobSpec(
             job=job,
             vo="demo",
             user=user,
-            argv=["x"],
+            argv=[name],
             detached=True,
             retry=1,
             cpus=cpus,
@@ -107,6 +107,57 @@ def test_a_job_starts_when_all_before_it_have_ended_as_it_wants(new_manager, whe
     assert vo.ask("status", jobs=[last]).result["jobs"][0]["reason"] == f"waiting: for job {second}"
     vo.end(second, code)
     assert (vo.rows[last].state, vo.rows[last].attempt) == ((State.PLACED, 1) if starts else (State.ENDED, 0))
+
+
+def placed(vo):
+    return [job for job, row in vo.rows.items() if row.state is State.PLACED]
+
+
+@pytest.mark.parametrize("new_manager", [False, True])
+def test_singletons_run_one_at_a_time_in_their_order_also_if_one_is_cancelled(new_manager):
+    vo = Vo()
+    others = [vo.submit(user="bob"), vo.submit(name="y")]
+    first, second, third, fourth = (vo.submit(names=[OWN_NAME]) for _ in range(4))
+    vo.ask("kill", job=second, signal=9)
+    if new_manager:
+        vo.take_over()
+    assert placed(vo) == [*others, first]
+    assert vo.ask("status", jobs=[fourth]).result["jobs"][0]["reason"] == f"waiting: for job {first}"
+    vo.end(first, 1)
+    assert placed(vo) == [*others, third]
+    vo.end(third)
+    assert placed(vo) == [*others, fourth]
+
+
+def test_a_job_waits_for_all_earlier_jobs_whose_names_match_and_for_no_later_one():
+    vo = Vo()
+    one, two, other = vo.submit(name="fit1"), vo.submit(name="fit2"), vo.submit(name="unfit")
+    last = vo.submit(names=["fit*", "none"])
+    later = vo.submit(name="fit3")
+    vo.take_over()
+    vo.end(one)
+    assert placed(vo) == [two, other, later]
+    vo.end(two, 1)
+    assert placed(vo) == [other, last, later]
+
+
+def test_a_singleton_whose_other_dependency_has_failed_is_skipped_at_once():
+    vo = Vo()
+    running, failing = vo.submit(), vo.submit(name="y")
+    last = vo.submit(names=[OWN_NAME], after={failing: "ok"})
+    vo.end(failing, 1)
+    assert (vo.rows[last].skipped, placed(vo)) == (True, [running])
+
+
+def test_a_repeated_singleton_waits_for_the_later_one_that_runs():
+    vo = Vo()
+    first, second = vo.submit(names=[OWN_NAME]), vo.submit(names=[OWN_NAME])
+    vo.end(first, 1)
+    spec = msgspec.structs.replace(vo.records[first][0], course=Course(names=[OWN_NAME], replaces=1))
+    vo.on(Submitted(3, "alice", first, b"record", spec))
+    assert (vo.rows[first].state, placed(vo)) == (State.QUEUED, [second])
+    vo.end(second)
+    assert placed(vo) == [first]
 
 
 def reworded(vo, job):

@@ -63,6 +63,11 @@ def parser() -> options.Parser:
         action="store_true",
         help="with --json, print the running jobs even if the job manager does not answer, as the table does; the exit code is then 75",
     )
+    made.add_argument(
+        "--view",
+        action="store_true",
+        help="with --json, print an object: `jobs`, which in a job includes that job, and `hidden`, which says why live or ended jobs are missing",
+    )
     made.set_defaults(unsent=())  # the jobs of the outbox, see `later.py`
     return made
 
@@ -76,8 +81,11 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     by_name = bool(args.jobs) and not args.tree
     if args.jobs and args.label:
         parser().error("give either JOB or --label")
+    if args.view and not args.json:
+        parser().error("--view needs --json")
+    attendance = Attendance(lists_caller=args.view)
     try:
-        found = await (_named(api, args.jobs, call) if by_name else _listing(api, args, call))
+        found = await (_named(api, args.jobs, call, attendance) if by_name else _listing(api, args, call, attendance))
     except NoManager as outage:
         if args.json and not args.partial:  # in a pipeline, nobody would see the exit code
             raise
@@ -90,16 +98,37 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         others = [] if all(status.has_ended for status in found) else await api.list()
         found = [listings.with_parts(status, others) if status.parts else status for status in found]
     sent = {status.job for status in found}
-    await show([*found, *(one for one in args.unsent if one.job not in sent)], args, call, api.user, by_name=by_name)
+    found += [one for one in args.unsent if one.job not in sent]
+    await show(found, args, call, api.user, by_name=by_name, hidden=await _hidden(api, args, attendance.hidden))
     return 0
 
 
-async def show(found: Sequence[JobStatus], args: Namespace, call: Invocation, user: str, *, by_name: bool) -> None:
-    """Print these jobs as the options say."""
+async def _hidden(api: JobsApi, args: Namespace, hidden: Sequence[JobStatus]) -> dict[str, str]:
+    """Return why `live` and `ended` jobs are missing that a log-in would list with these options."""
+    if hidden and args.jobs:
+        hidden = await api.subtrees(hidden, args.jobs)
+    hidden = [one for one in hidden if args.all or not is_far_end(one.command)]
+    ended = [one for one in hidden if one.has_ended and (args.all or args.jobs or args.since is not None)]
+    reasons = {
+        "live": api.why_partial(one for one in hidden if not one.has_ended),
+        "ended": api.why_partial(ended if args.since is None else listings.since(ended, args.since)),
+    }
+    return {kind: why for kind, why in reasons.items() if why}
+
+
+async def show(
+    found: Sequence[JobStatus], args: Namespace, call: Invocation, user: str, *, by_name: bool, hidden: dict[str, str] | None = None
+) -> None:
+    """Print these jobs as the options say. For `hidden` see `_hidden`."""
     with_ended = args.all or args.since is not None
     shown = [status for status in found if with_ended or by_name or not status.has_ended]
+    partial = next(iter(hidden.values())) if hidden and not args.view else ""
+    if partial:
+        await call.warn(partial)
     if args.json:
-        await call.write_json([listings.job_json(status) | {"elapsed_s": status.elapsed_s(time.time())} for status in shown])
+        mark = {"partial": partial} if partial else {}
+        rows = [listings.job_json(status) | {"elapsed_s": status.elapsed_s(time.time()), **mark} for status in shown]
+        await call.write_json({"jobs": rows, "hidden": hidden or {}} if args.view else rows)
         return
     if args.tree or by_name:
         shown = listings.name_tasks(listings.as_tree(shown) if args.tree else shown)
@@ -111,24 +140,23 @@ async def show(found: Sequence[JobStatus], args: Namespace, call: Invocation, us
 
 async def explain(api: JobsApi, job: str, call: Invocation, *, as_json: bool) -> int:
     """Explain one job. An array is represented by its first waiting task, or else by its first task."""
-    tasks = await _named(api, [job], call)
+    tasks = await _named(api, [job], call, Attendance())
     status = next((task for task in tasks if task.state == "queued"), tasks[0])
     await call.write(listings.explanation(await api.explain(status), as_json=as_json))
     return 0
 
 
-async def _named(api: JobsApi, names: Sequence[str], call: Invocation) -> Sequence[JobStatus]:
+async def _named(api: JobsApi, names: Sequence[str], call: Invocation, attendance: Attendance) -> Sequence[JobStatus]:
     try:
-        return await api.get_visible(names, attendance=(attendance := Attendance()))
+        return await api.get_visible(names, attendance=attendance)
     except JobUnknown:
         if absent := await api.absent(attendance):
             await call.warn(absent.line("the job may be there"))
         raise
 
 
-async def _listing(api: JobsApi, args: Namespace, call: Invocation) -> Sequence[JobStatus]:
+async def _listing(api: JobsApi, args: Namespace, call: Invocation, attendance: Attendance) -> Sequence[JobStatus]:
     ended_since = time.time() - DAY_S if args.all and args.since is None else args.since
-    attendance = Attendance()
     live = ended_since is None and not (args.jobs or args.label)  # a named or labelled job may have ended before its descendants
     found = await api.list(
         ended_since=ended_since, live=live, all_users=args.all, movability=True, label=args.label, attendance=attendance

@@ -41,14 +41,19 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         nodes = await api.nodes(tolerant=True, attendance=attendance)
         relayed = await api.relay_traffic(nodes)
         late = sorted(set(attendance.late.names) - {one.node for one in nodes})
+        partial = "" if args.jobs else api.why_partial(one for one in attendance.hidden if not one.has_ended)
         if args.json:
             last = await api.late_nodes(late)
             jobs = [listings.job_json(status) for status in live]
-            await call.write_json({"jobs": jobs, "nodes": listings.nodes_json(nodes, last), "relayed": relayed})
+            await call.write_json(
+                {"jobs": jobs, "nodes": listings.nodes_json(nodes, last), "relayed": relayed}
+                | ({"partial": partial} if partial else {})
+            )
         else:
             shown = listings.name_tasks(live) if args.jobs else listings.fold_arrays(found, ended=False)
             await call.write((CLEAR_SCREEN if call.terminal else "") + listings.top_screen(shown, nodes, call.width, relayed, late))
         warning = absent.line(listings.INCOMPLETE) if (absent := await api.absent(attendance)) else ""
+        warning = "; ".join(filter(None, (warning, partial)))
         if warning and (call.terminal or warning != warned):  # each update clears a terminal
             await call.warn(warning)
         warned = warning

@@ -34,6 +34,8 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
             parser().error("the following arguments are required: JOB")
         await api.wait_for_children(api.own_job.job, adopts=api.own_job.adopts, warn=call.warn)
         return 0  # as a shell's `wait` does
+    if api.own_job is not None and api.own_job.job in args.jobs:
+        parser().error("a job cannot wait for itself")
     finished = await api.wait(args.jobs, warn=call.warn)
     for one in finished:
         if line := await _explanation(api, one, interactive=call.interactive):

@@ -5,21 +5,38 @@ from __future__ import annotations
 import logging
 import time
 
+import msgspec
+
+from xtreemos.aem import interactive
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.runs.foreground.attachment import Placement
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.family import limits_for
-from xtreemos.errors import XosError
+from xtreemos.errors import Unreachable, XosError
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo.children import Ticket, mandate_for, sign_ticket
+from xtreemos.vo.limits import SessionHost
 
 log = logging.getLogger(__name__)
 
 
-async def vouch(session: Session, pool: NodePool, spec: JobSpec, placement: Placement) -> None:
+async def session_host(registry: RegistryView, node: str) -> SessionHost | None:
+    """Describe the node of an interactive session. While no core node answers, the session sees only its own jobs, and says so."""
+    try:
+        return SessionHost(node, (await registry.attested([node])).get(node, Attested()))
+    except Unreachable as error:
+        log.info("the session on node %s will not see the other jobs of its user: %s", node, error)
+        return None
+
+
+async def vouch(session: Session, pool: NodePool, registry: RegistryView, spec: JobSpec, placement: Placement) -> None:
     """Tell the node on which we follow a job that this is so, and which limits we gave the job."""
     job, node = spec.job, placement.node
     limits = limits_for(spec, placement.placed_at, session.limits.where)
+    if interactive.is_session(spec):
+        limits = msgspec.structs.replace(limits, host=await session_host(registry, node))
     mandate = mandate_for(job, limits, session.issued, session.site_entry)
     ticket = sign_ticket(Ticket(job, node, int(time.time()), limits, mandate), session.issued)
     try:

@@ -14,6 +14,7 @@ import msgspec
 from xtreemos.aem import cluster_login
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
+from xtreemos.aem.agent.login.vouching import session_host
 from xtreemos.aem.agent.ssh.sshclients import SshClient, tcp_sockets
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.nodes import NodePool
@@ -134,8 +135,9 @@ class SshSessions:
         where = groups.query_of(host.cluster) if host.cluster else await self._registry.standing_on()
         if host.cluster:
             await self._pool.verify(host.node, where)
+        described = await session_host(self._registry, host.node)
         job, now = cluster_login.job_of(self._session.credentials.sid, host.node, seed), int(time.time())
-        limits, issued = Limits(where=where or None, started_at=now), self._session.issued
+        limits, issued = Limits(where=where or None, started_at=now, host=described), self._session.issued
         ticket = sign_ticket(
             Ticket(job, host.node, now, limits, mandate_for(job, limits, issued, self._session.site_entry)), issued
         )

@@ -23,6 +23,7 @@ import msgspec
 
 from xtreemos.aem import keep
 from xtreemos.aem.course import ENDS
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, Ancestor, BadSpec
 from xtreemos.aem.keep import EVERYWHERE
 from xtreemos.aem.manager import model
@@ -520,11 +521,12 @@ class NodeJobs:
         """Check a start: signature, the owner's word, room. What is not wanted becomes an offer with a refusal."""
         refusal: tuple[Said, str] | None = None
         user, name, leased, ancestors = "", "", False, tuple[Ancestor, ...]()
+        confinement: Confinement | None = None
         try:
             if judged.submission is None:
                 judged.submission = self._hooks.verify(judged.record)
             spec = judged.submission.spec
-            user, name, ancestors = spec.user, short_name(spec.argv), spec.ancestors
+            user, name, ancestors, confinement = spec.user, short_name(spec.argv), spec.ancestors, Confinement.of(spec)
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
             task = _as_last(_resuming(task) if start.resumes else task, is_last=start.is_last)
             leased = self._holds_lease(task)
@@ -546,7 +548,18 @@ class NodeJobs:
         except XosError as error:
             refusal = (Said.REFUSED, error.line()[:300])
         return Offer(
-            start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors, self._manager
+            start.job,
+            start.attempt,
+            self._vo,
+            user,
+            name,
+            judged.record,
+            "sub",
+            leased,
+            refusal,
+            ancestors,
+            self._manager,
+            confinement=confinement,
         )
 
     def _holds_lease(self, submission: Submission) -> bool:

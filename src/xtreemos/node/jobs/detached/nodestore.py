@@ -24,6 +24,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.manager.model import Answer, Cause, Ended, Said
 from xtreemos.aem.manager.signed import peek_spec
@@ -66,6 +67,7 @@ CREATE TABLE attempt (
     ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between; NULL: of a version that did not note them
     manager     TEXT NOT NULL DEFAULT '',   -- id of the site whose manager placed it (its fence is 'fence.VO@ID'); '': the core's
     proof       BLOB,                       -- the JobSpec.proof of a foreground job, kept after its end; NULL or empty: none
+    confinement BLOB,                       -- its `interactive.Confinement` as MessagePack, kept after its end; NULL: not noted
     UNIQUE (job, attempt)                   -- what makes a start idempotent
 );
 CREATE INDEX attempt_live   ON attempt (state)  WHERE state IN ('accepted', 'starting');
@@ -108,6 +110,7 @@ class Offer:
     ancestors: tuple[Ancestor, ...] = ()
     manager: str = ""
     proof: bytes = b""
+    confinement: Confinement | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +209,8 @@ class NodeStore:
             self._db.execute("ALTER TABLE attempt ADD COLUMN manager TEXT NOT NULL DEFAULT ''")
         if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'proof'").fetchone():
             self._db.execute("ALTER TABLE attempt ADD COLUMN proof BLOB")
+        if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'confinement'").fetchone():
+            self._db.execute("ALTER TABLE attempt ADD COLUMN confinement BLOB")
 
     def _note_vos(self, vos: Sequence[str]) -> None:
         """Bring version 1, which did not know VOs, to 2.
@@ -314,12 +319,13 @@ class NodeStore:
         state = AttemptState.REFUSED if offer.refusal else AttemptState.ACCEPTED
         said, reason = offer.refusal or (Said.ACCEPTED, "")
         self._db.execute(
-            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors, manager, proof)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors, manager, proof, confinement)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 offer.job, offer.attempt, offer.origin, offer.vo, offer.user, offer.name, state, b"" if offer.refusal else offer.record,
                 offer.leased, now_at, now_at if offer.refusal else None, said if offer.refusal else None, reason,
                 " ".join(one.job for one in offer.ancestors), offer.manager, offer.proof,
+                offer.confinement and msgspec.msgpack.encode(offer.confinement),
             ),
         )  # fmt: skip
         return Answer(offer.job, offer.attempt, said, reason)
@@ -466,6 +472,15 @@ class NodeStore:
         with self._lock:
             asked = "SELECT proof FROM attempt WHERE job = ? AND attempt = ? AND vo = ? AND user = ?"
             return next((proof or b"" for (proof,) in self._db.execute(asked, (job, attempt, vo, user))), b"")
+
+    def confinement(self, vo: str, user: str, job: str) -> Confinement | None:
+        """Return the confinement of the last attempt of a user's job that was taken here; None if there is none, or it was not noted."""
+        with self._lock:
+            asked = (
+                "SELECT confinement FROM attempt WHERE job = ? AND vo = ? AND user = ? AND state != 'refused' ORDER BY attempt DESC"
+            )
+            found = self._db.execute(asked, (job, vo, user)).fetchone()
+        return msgspec.msgpack.decode(found[0], type=Confinement) if found and found[0] else None
 
     def ancestors(self, vo: str, job: str) -> list[list[str]]:
         """Return the ids of a job's ancestors for each of its attempts that was taken here, as far as they were noted."""

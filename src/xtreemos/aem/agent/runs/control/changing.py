@@ -17,7 +17,7 @@ from xtreemos.aem.agent.runs.submission.detached import Detached
 from xtreemos.aem.definition.amendment import Changes, spans_of
 from xtreemos.aem.manager.model import Control, JobUnknown, NotChanged
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import TryLater, XosError
+from xtreemos.errors import PermissionRefused, TryLater, XosError
 from xtreemos.names import array_of
 
 CONFIRM_S: Final = 20.0
@@ -89,6 +89,18 @@ def outcome(before: Sequence[JobStatus], after: Sequence[JobStatus], stored: Map
     return errors
 
 
+def _check_caller(caller: str, jobs: Sequence[JobStatus], *, has_limits: bool) -> None:
+    """Say plainly what the manager would refuse to a job or a session, which sees more jobs than it may change."""
+    for one in jobs:
+        if one.job == caller:
+            raise PermissionRefused("a job cannot hold or change itself")
+        if has_limits and one.started_by != caller:
+            raise PermissionRefused(
+                f"job {one.job} was not submitted by this job or session, so its limits cannot be changed here",
+                "use a machine where you have run `xos login`",
+            )
+
+
 class Changer:
     """Changes the detached jobs of one log-in, or the descendants of one job."""
 
@@ -101,6 +113,8 @@ class Changer:
         has_limits = bool(changes.more_s or changes.limits.given())
         found = await self._found(names, warn, by_task=has_limits)
         live = [one for one in found if not one.has_ended]
+        if (own := self._core.own_job) is not None:
+            _check_caller(own.job, live, has_limits=has_limits)
         errors = await self._amend(found, changes, warn) if has_limits else []
         if changes.is_held is not None or changes.priority is not None:
             await self._detached.control(

@@ -68,7 +68,7 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
         fields = {**row, "node": node}
         fields.pop("claimed_by", None)
         fields.pop("is_unproven", None)
-        proof = fields.pop("proof", None)
+        proof, is_open = fields.pop("proof", None), fields.pop("is_open", None)
         try:
             claim = JobStatus.from_wire(fields)
         except msgspec.ValidationError as error:
@@ -76,6 +76,8 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
             continue
         if isinstance(proof, bytes):
             claim = msgspec.structs.replace(claim, proof=proof)
+        if is_open is True:
+            claim = msgspec.structs.replace(claim, is_open=True)
         record = checked_exit(claim.exit)
         claims.append(claim if record is claim.exit else claim.having(exit=record))
     return claims

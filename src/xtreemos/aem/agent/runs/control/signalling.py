@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from xtreemos.aem.agent.runs.control.locating import JobUnconfirmed, on_each_cla
 from xtreemos.aem.agent.runs.control.named import Named, ids_of
 from xtreemos.aem.agent.runs.foreground.attachment import ENDING_SIGNALS
 from xtreemos.aem.agent.runs.submission.detached import Detached
+from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.manager.model import JobUnknown, NoManager, NoProcess
 from xtreemos.aem.status import JobStatus
@@ -219,12 +221,13 @@ class Signaller:
             await asyncio.gather(*(send(status) for status in targets if len(status.ancestors) == depth))
         return errors
 
-    async def to_trees(self, jobs: Sequence[str], number: int, *, all_processes: bool) -> list[XosError]:
+    async def to_trees(self, jobs: Sequence[str], number: int, *, all_processes: bool, attendance: Attendance) -> list[XosError]:
         """Send a signal once to each of `jobs` and their descendants, and return the failures. Raises NotFound: none is alive."""
         done, errors = set[str](), list[XosError]()
+        look = functools.partial(self._finder.statuses, attendance=attendance)
         for _ in range(ROUNDS):
             try:
-                listed = await (self._outwait(self._finder.statuses) if done else self._finder.statuses())
+                listed = await (self._outwait(look) if done else look())
             except NoManager as outage:
                 if done:  # the caller would send the signal again
                     return [*errors, outage]
