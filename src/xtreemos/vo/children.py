@@ -136,6 +136,7 @@ def _limits(word: Word, now: int, paused_s: float) -> Limits:
         line=(*above.line, word.job),
         is_cut=above.is_cut,
         actions=above.actions,
+        host=own.host if own.host and own.host.node == word.node and not above.line else None,
     )
 
 

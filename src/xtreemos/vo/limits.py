@@ -15,6 +15,7 @@ import msgspec
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope, query
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.model import SKEW_S
 
@@ -23,6 +24,13 @@ ACTIONS: Final = ("run", "login", "forward", "mkvo")
 """The actions of the rules that a token can be limited to. For the others, a node acts for all sessions of a user at once."""
 ROLE_CHARS_MAX: Final = 7000
 """The whole certificate may have `x509.CERTIFICATE_BYTES_MAX`."""
+
+
+class SessionHost(msgspec.Struct, frozen=True, array_like=True):
+    """The node of an interactive session, with the values that the VO attested when the log-in vouched for the session."""
+
+    node: str
+    attested: Attested
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -44,6 +52,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The checkpoint from which this driver may restore its parts. Only a log-in grants that, and no child inherits it."""
     actions: tuple[str, ...] | None = None
     """What the token of the log-in allows; set for every token with limits. The issuer passes it on to all descendants."""
+    host: SessionHost | None = None
+    """Makes a job an interactive session, which sees other jobs of its user (`aem.interactive`). No child inherits it."""
 
     def allows(self, action: str) -> bool:
         """Tell whether the token of the log-in allows one of ACTIONS."""

@@ -199,6 +199,8 @@ def _excess(limits: Limits, mandate: Mandate, above: Limits) -> str:
         return "another job"
     if limits.restores not in ("", mandate.limits.restores):
         return "checkpoints"
+    if limits.host not in (None, mandate.limits.host):
+        return "the view of an ssh session"
     if limits.actions != above.actions:
         return "--allow"
     return mandate.limits.exceeded_by(limits) or above.exceeded_by(limits)

@@ -103,7 +103,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         **inherited,
         ancestors=parent.line,
         part=wish.part and msgspec.structs.replace(wish.part, has_pinned_driver=own.drives_parts and Request.of(own).is_pinned),
-        notes=interactive.notes_of(wish, own),
+        notes=interactive.notes_of(wish, own, parent.node),
         anchor=None if wish.detached else parent.anchor,
         subleased=parent.gives_subleases and not wish.detached,
         volumes=volumes,

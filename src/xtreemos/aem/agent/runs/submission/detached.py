@@ -20,6 +20,7 @@ from xtreemos.aem.agent.runs.parts import baseline
 from xtreemos.aem.agent.runs.submission.origins import Origins
 from xtreemos.aem.agent.runs.submission.silence import Silence
 from xtreemos.aem.agent.runs.submission.within import entered
+from xtreemos.aem.course import Course, When
 from xtreemos.aem.definition.amendment import Limits
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
@@ -27,6 +28,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.fabricport import PinnedPort
 from xtreemos.aem.manager.model import (
+    AFTER_NAMES,
     AMENDMENTS,
     CONTROL,
     LISTED_S,
@@ -37,6 +39,7 @@ from xtreemos.aem.manager.model import (
     Turn,
     TurnWish,
     features_needed,
+    short_name,
 )
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_amendment, sign_submission
@@ -104,6 +107,8 @@ class Detached:
             raise PermissionRefused(why)
         if spec.outbox != outbox:
             spec = msgspec.structs.replace(spec, outbox=outbox)
+        if spec.course is not None and spec.course.names:
+            spec = msgspec.structs.replace(spec, course=await self._with_named(spec, spec.course))
         if needed := features_needed(spec):
             await self._client.require(needed)
         elif spec.course is not None:
@@ -133,6 +138,21 @@ class Detached:
         if self._learner is not None:
             self._learner.submitted(spec)
         return job
+
+    async def _with_named(self, spec: JobSpec, course: Course) -> Course:
+        """Add the ids of the jobs that no manager finds by `Course.names`: those of other origins, or all if the manager is older."""
+        from xtreemos.aem.definition.labels import Label, is_awaited  # a plain start does not need it
+
+        client = self._client
+        is_known = AFTER_NAMES in await client.features()
+        if course.replaces or (is_known and not client.has_sites):  # a repeated job can name no later one
+            return course if is_known else msgspec.structs.replace(course, names=[])
+        command = short_name([spec.command])
+        own = Label.of(spec.notes, short_name(spec.argv) if command else "", command or short_name(spec.argv)).name
+        live = [one for one in self._seen(await client.list_jobs()) if not one.has_ended and one.job != spec.job]
+        named = [one.job for one in live if is_awaited(Label.of(one.notes, one.wrapper, one.command).name, course.names, own)]
+        after: dict[str, When] = {job: "any" for job in named if not is_known or client.origin_of(job)}
+        return msgspec.structs.replace(course, after=after | course.after, names=course.names if is_known else [])
 
     async def _if_allowed(self, client: AllSitesClient, spec: JobSpec, site: str) -> str:
         """Return `site`, or "" if the job's `--on` excludes it. Raises PermissionRefused if the job can have no other origin."""
@@ -168,10 +188,14 @@ class Detached:
             (attendance or Attendance()).note_failure(head)
         return self._seen(views, OF_LISTING)
 
+    def why_hidden(self) -> str:
+        """Say which of the user's jobs the caller does not see; "" for a log-in, which sees all."""
+        return ""
+
     def unless_absent(self, unknown: XosError) -> XosError:
         """Return the error for a job that was not found: `unknown`, or NoManager if a silent site may have it."""
         if not (sites := self._client.absent()):
-            return unknown
+            return type(unknown)(unknown.message, why) if isinstance(unknown, NotFound) and (why := self.why_hidden()) else unknown
         return NoManager(f"site {min(sites)} does not answer, and at the other sites {unknown.message}", "try again soon")
 
     @property

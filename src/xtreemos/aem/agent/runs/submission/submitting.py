@@ -167,10 +167,13 @@ def _with_document(chosen: JobDefinition, job: jsdl.Described) -> tuple[JobDefin
 
 async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> Course:
     """Return the course of a job or array that also waits as `--after` says."""
+    from xtreemos.aem.definition.labels import awaited_name  # a plain start does not need it
+
+    names = {word: awaited_name(word) for one in words for word in one.split(",")}
     after: dict[str, When] = {}
     conditions: dict[str, Condition] = {}
     paired: list[str] = []
-    for word in (part for one in words for part in one.split(",")):
+    for word in (word for word, pattern in names.items() if pattern is None):
         name, colon, when = word.rpartition(":")
         if not colon or "/" in when:  # a whole name, xos://VO/jobs/NAME, has a colon of its own
             name, when = word, "ok"
@@ -188,7 +191,8 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
                 conditions[job] = _CONDITIONS[when]
     for job in sorted({*after, *paired} - {status.job for status in await detached.statuses_of([*after, *paired])}):
         raise detached.unless_absent(NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`"))
-    return msgspec.structs.replace(spec.course or Course(), after=after, conditions=conditions, paired=paired)
+    patterns = [pattern for pattern in names.values() if pattern is not None]
+    return msgspec.structs.replace(spec.course or Course(), after=after, conditions=conditions, paired=paired, names=patterns)
 
 
 async def notices(
