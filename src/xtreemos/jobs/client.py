@@ -222,7 +222,7 @@ class Jobs:
         if done.returncode and extras and _is_unknown_option(reports.last_error(done.returncode, done.stderr), extras):
             done = self._call("sub", words, given=text, env=env)
         if done.returncode and (by_ids := self._with_ids(wanted, reports.last_error(done.returncode, done.stderr))) is not None:
-            return self.submit(by_ids, warn=warn)
+            return self.submit_jobs(by_ids, warn=warn)
         if done.returncode and done.stdout and warn is not None and "notify" in wanted.options:
             for line in done.stderr.decode(errors="replace").splitlines()[:-1]:
                 warn(line.removeprefix("xos: "))

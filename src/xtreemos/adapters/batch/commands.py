@@ -7,9 +7,10 @@ import getpass
 import os
 import signal
 import socket
+import stat
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -73,15 +74,23 @@ class Call:
 
     def __init__(self, name: str, words: Sequence[str], vo: str | None) -> None:
         self.name, self.words, self.jobs = name, words, Jobs(vo)
-        self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes, self.half_life_s)
+        self.grid = Grid(
+            self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes, self.half_life_s, self.why_hidden
+        )
         self.outage: XosError | None = None
         """Why `known` has only the running jobs that nodes report."""
+        self.hidden: Mapping[str, str] = {}
+        """See `View.hidden`. It is empty until `known` is read."""
 
     @functools.cached_property
     def known(self) -> list[Job]:
         """All jobs, with the parts of parallel jobs. Notifications are left out, so that `scancel --me` cancels no mail."""
-        known, self.outage = self.jobs.survey(self._warn_of_gap, partial=self.name in _WITHOUT_MANAGER)
+        known, self.hidden, self.outage = self.jobs.view(self._warn_of_gap, partial=self.name in _WITHOUT_MANAGER)
         return [job for job in known.values() if not job.is_notification]
+
+    def why_hidden(self) -> str:
+        """Return why `known` lacks live jobs, after it was read; "" if it lacks none."""
+        return self.hidden.get("live", "")
 
     def _warn_of_gap(self, line: str) -> None:
         if _may_remark():
@@ -141,6 +150,9 @@ class Call:
     def show(self, listing: Listing) -> int:
         """Print a listing, and return the exit code."""
         self.say(*listing.notes)
+        partial = next((self.hidden[kind] for kind in listing.covers if kind in self.hidden), "")
+        if partial and (_may_remark() or stat.S_ISREG(os.fstat(2).st_mode)):  # a file is the log of a job
+            self.say(f"warning: {partial}")
         sys.stdout.write("".join(f"{line}\n" for line in listing.lines))
         if self.outage:
             raise self.outage
@@ -242,7 +254,9 @@ def _qsub_of_grid_engine(call: Call) -> int:
 
 def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
     if plan.signal is None:
-        call.jobs.cancel([job.id for job in plan.jobs])
+        own = {os.environ.get("XOS_JOB"), os.environ.get("XOS_DRIVER")}
+        call.jobs.cancel([job.id for job in plan.jobs if job.id not in own])
+        call.jobs.cancel([job.id for job in plan.jobs if job.id in own])  # last, because it ends this command
     else:
         by_steps = plan.scope == "steps" and plan.signal not in _TO_ALL
         rest = [job.id for job in plan.jobs if not (by_steps and _signal_steps(call, job, plan.signal))]
@@ -255,7 +269,9 @@ def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
     ]
     if not plan.quiet:
         call.say(*plan.notes, *away, *plan.errors)
-    return failure if plan.errors else 0
+    if is_partial := plan.selects != "ids" and bool(call.why_hidden()):
+        call.say(f"hidden jobs are not cancelled; {call.why_hidden()}")
+    return failure if plan.errors or (is_partial and not (plan.selects == "some" and plan.jobs)) else 0
 
 
 def _signal_steps(call: Call, job: Job, number: int) -> bool:
@@ -316,7 +332,7 @@ COMMANDS: Final[dict[str, Callable[[Call], int]]] = {
     "sacctmgr": lambda call: call.show(slurm_accounts.sacctmgr(call.words, call.own_caps, call.is_me)),
     "sshare": lambda call: call.show(slurm_accounts.sshare(call.words)),
     "qsub": _qsub_of_pbs,
-    "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine, call.is_me)),
+    "qstat": lambda call: call.show(pbs_looking.qstat(call.words, call.mine, call.is_me, lambda: call.hidden)),
     "qdel": lambda call: _cancel(call, pbs_looking.qdel(call.words, call.mine), UNKNOWN_JOB),
     "qhold": _qhold_of_pbs,
     "qrls": _qhold_of_pbs,
@@ -341,8 +357,13 @@ def _run(name: str, words: Sequence[str], commands: dict[str, Callable[[Call], i
         return 0
     if name not in commands:
         raise UsageError(f"there is no {name} here", f"there are: {', '.join(sorted(commands))}, and path")
+    call = Call(name, words, vo)
     try:
-        return commands[name](Call(name, words, vo))
+        return commands[name](call)
+    except UsageError as error:
+        if call.why_hidden() not in ("", error.hint):  # a job that is called invalid may only be hidden
+            call.say(f"warning: {call.why_hidden()}")
+        raise
     except Answered as text:
         print(text, end="")
         return 0

@@ -9,16 +9,28 @@ import fnmatch
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from xtreemos.adapters.batch import gridlines, words
 from xtreemos.adapters.batch.moments import posix_at
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed
-from xtreemos.adapters.batch.slurm_looking import BATCH_KINDS, Cancellation, IsMe, Listing, by_id, endable, includes_caller, nobody
+from xtreemos.adapters.batch.slurm_looking import (
+    BATCH_KINDS,
+    Cancellation,
+    IsMe,
+    Listing,
+    by_id,
+    endable,
+    includes_caller,
+    is_whole,
+    nobody,
+)
 from xtreemos.adapters.batch.slurm_options import priority
 from xtreemos.adapters.batch.tables import figure
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
+from xtreemos.aem.definition.labels import after_name
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, State, ranges
 from xtreemos.jobs.script import Wanted, Word, inside, word
@@ -132,9 +144,13 @@ def _held_by(chosen: Chosen, tasks: str, grid: Grid) -> list[str]:
     if chosen.has("-hold_jid_ad"):
         chosen.remark("-hold_jid_ad waits for the whole array, not for single tasks")
     names = [*chosen.items("-hold_jid"), *chosen.items("-hold_jid_ad")]
-    live = [job for job in grid.jobs() if not job.state.is_end] if names else []
-    held = (job for job in live if any(name == str(job.array_number) or fnmatch.fnmatchcase(job.name, name) for name in names))
-    return words.awaited(dict.fromkeys(f"afterany:{job.array_number}" for job in held), tasks)
+    numbers = dict.fromkeys(name for name in names if name.isdigit())
+    jobs = grid.jobs() if numbers else ()
+    if (unknown := numbers.keys() - {str(job.array_number) for job in jobs}) and (hidden := grid.hidden()):
+        raise UsageError(f"-hold_jid: job {min(unknown)[:40]} is not known here", hidden)
+    live = {str(job.array_number) for job in jobs if not job.state.is_end}
+    by_name = [after_name(name) for name in names if name not in numbers]
+    return [*words.awaited((f"afterany:{one}" for one in numbers if one in live), tasks), *by_name]
 
 
 def needs(resources: Iterable[str], slots: int) -> dict[str, Any]:
@@ -234,4 +250,6 @@ def qdel(arguments: Sequence[str], look: Callable[[], Iterable[Job]], is_me: IsM
     found, errors = endable(meant)
     errors += [f"Unknown Job Id {name}" for name in names if not meant[name]]
     is_meant = not chosen.has("-u") or _means_caller(chosen, users, is_me, cancels=True)
-    return Cancellation(list(found.values()) if is_meant else [], errors, chosen.notes())
+    plan = Cancellation(list(found.values()) if is_meant else [], errors, chosen.notes(), selects="some" if names else "all")
+    is_by_id = all(name[:1].isdigit() for name in meant) and is_whole(meant)
+    return replace(plan, selects="ids") if is_by_id else plan

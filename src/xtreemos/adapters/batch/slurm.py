@@ -87,7 +87,7 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
         append=append,
         retry=RETRIES if requeue and may_requeue else 0,
         requeue_signal=slurm_options.REQUEUE_SIGNAL if may_requeue else 0,
-        after=_dependencies(chosen, name, tasks, grid),
+        after=_dependencies(chosen, tasks, grid),
         begin_at=begin_at if begin_at > grid.now_at else None,
         notes={**job.notes, **({"requeue": "1"} if may_requeue else {})},
         shown_as=_shown(chosen),
@@ -131,12 +131,11 @@ def _with_script(arguments: Sequence[str], text: str | None, caller: Mapping[str
     return chosen, path
 
 
-def _dependencies(chosen: Chosen, name: str, tasks: str, grid: Grid) -> list[str]:
+def _dependencies(chosen: Chosen, tasks: str, grid: Grid) -> list[str]:
     listed = chosen.get("--dependency").split(",")
     after = words.awaited([one for one in listed if one != "singleton"], tasks, grid)
     if "singleton" in listed:
-        namesakes = [job for job in grid.jobs() if job.label.kind == "slurm" and job.name == " ".join(name.split())]
-        after += [f"{job.id}:any" for job in namesakes if not job.state.is_end]
+        after.append("singleton")
     if chosen.choice("--kill-on-invalid-dep", ("yes", "no")) == "no":
         chosen.ignore("--kill-on-invalid-dep=no", "a job whose dependency can never be met is cancelled")
     return after

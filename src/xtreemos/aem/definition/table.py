@@ -441,7 +441,8 @@ OPTIONS: Final = (
         "--after",
         "after",
         "start after this job or array has succeeded (:ok, the default), has ended in any way (:any), has failed (:failed) or "
-        "has started (:started); with :each, every task waits for the success of the task with its index; takes several jobs, and may be repeated",
+        "has started (:started); with :each, every task waits for the success of the task with its index; takes several jobs, and may be repeated; "
+        "name=PATTERN waits for the end of all your earlier jobs with such a name, and singleton for those with the name of this job",
         "JOB[:any]",
         read=values.awaited_jobs,
         only="sub",
