@@ -38,6 +38,8 @@ class Grid:
     """The rows of `xos nodes --all`, which include the nodes that are down."""
     half_life_s: Callable[[], float | None] = lambda: None
     """Of past use; None if the caller cannot read it."""
+    hidden: Callable[[], str] = str
+    """Why `jobs` lacks some live jobs of the user; "" if it lacks none."""
 
 
 NO_GRID: Final = Grid()
