@@ -17,7 +17,7 @@ from xtreemos.aem.definition.wrappers import EVALUATE, NUMBER_VARIABLE
 from xtreemos.aem.jobspec import NOTES_BYTES_MAX, Ancestor, Input, JobSpec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.history import NUMBERS_BURST, Numbering
-from xtreemos.aem.manager.model import QueryReply, Row, encode
+from xtreemos.aem.manager.model import NoManager, QueryReply, Row, encode
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.jobs.model import chosen, job_of
@@ -166,6 +166,15 @@ def test_a_repeated_job_keeps_its_number_unless_it_gets_a_new_id():
 def test_a_long_comment_gives_way_to_the_numbers():
     spec = asyncio.run(numbered(asking(notes={"label": "l" * 160, "comment": "c" * 210}, count=2), FROM_5000))
     assert (len(repr(spec.notes)), numbers_in(spec.notes), len(spec.notes["label"])) == (NOTES_BYTES_MAX, range(5000, 5002), 160)
+
+
+def test_without_a_manager_only_a_foreground_job_goes_on_with_its_long_number():
+    async def silent(_count):
+        raise NoManager("no manager answers")
+
+    assert wants_number(asyncio.run(numbered(asking(detached=False), SimpleNamespace(numbers=silent))))
+    with pytest.raises(NoManager):
+        asyncio.run(numbered(asking(), SimpleNamespace(numbers=silent)))
 
 
 def test_with_an_older_manager_a_job_keeps_its_long_number():

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import logging
 import signal
 import time
@@ -50,7 +49,7 @@ from xtreemos.aem.agent.runs.submission import exposed, startable
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.agent.runs.submission.filework import FileWork, is_confined
 from xtreemos.aem.agent.runs.submission.folders import ImpliedFolders
-from xtreemos.aem.agent.runs.submission.numbers import Source, numbered, wants_number
+from xtreemos.aem.agent.runs.submission.numbers import NOT_NUMBERED, Source, numbered, wants_number
 from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
@@ -231,9 +230,10 @@ class AgentCore:
     async def run(self, chosen: JobDefinition, hello: Hello, before: Before | None = None) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
         spec = await self.outwait(lambda: self.prepare(chosen, hello), chosen.lost_after_s)
-        if self._numbers is not None and wants_number(spec):
-            spec = await self.outwait(functools.partial(numbered, spec, self._numbers), chosen.lost_after_s)
-        lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
+        if self._numbers is not None:
+            spec = await numbered(spec, self._numbers)
+        of_cards, of_secrets = await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
+        lines = chosen.remark, of_cards, of_secrets, NOT_NUMBERED * wants_number(spec)
         remarks = [f"xos: {line}" for line in lines if line]
         if before is not None and (chosen.nodes or chosen.part):
             await before(spec, remarks.append)

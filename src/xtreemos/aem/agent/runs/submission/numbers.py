@@ -9,11 +9,10 @@ from msgspec.structs import replace
 
 from xtreemos.aem.definition.wrappers import EVALUATE, NUMBER_VARIABLE
 from xtreemos.aem.jobspec import NOTES_BYTES_MAX, JobSpec
+from xtreemos.aem.manager.model import NoManager
 from xtreemos.names import NUMBERS_NOTE, array_of, numbers_in
 
-NOT_NUMBERED = (
-    "the job manager gives out no short numbers, so this job's number is too large for a seed; have the core nodes upgraded"
-)
+NOT_NUMBERED = "this job's number is too large for a seed, because the job manager does not answer or is of an earlier release"
 
 
 class Source(Protocol):
@@ -29,8 +28,13 @@ def wants_number(spec: JobSpec) -> bool:
 
 
 async def numbered(spec: JobSpec, source: Source) -> JobSpec:
-    """Return a new job or array with its numbers, if it asks for them."""
-    return _with(spec, await source.numbers(spec.count)) if wants_number(spec) else spec
+    """Return a new job or array with its numbers, if it asks for them. A foreground job also starts without a manager."""
+    try:
+        return _with(spec, await source.numbers(spec.count)) if wants_number(spec) else spec
+    except NoManager:
+        if spec.detached:
+            raise
+        return spec
 
 
 async def renumbered(specs: Sequence[JobSpec], old_ids: set[str], source: Source) -> list[JobSpec]:
