@@ -38,6 +38,8 @@ HALF_LIVES_S = (3600.0, 90 * 86400.0)
 SHARES = (0.001, 10_000.0)
 """The least and the greatest share of a member or group."""
 ARRAY_TASKS_MAX = 10_000
+CPUS_MAX = 4096.0
+PARTS_MAX = 4094
 SHORT_NUMBERS = range(1000, 1 << 31)
 """The numbers that job managers give to batch jobs. They fit a 32-bit integer, and none can be taken for a signal."""
 NUMBERS_NOTE = "job-number"

@@ -17,9 +17,9 @@ from xtreemos.adapters.batch.options import Chosen, Table, ignored, number, obey
 from xtreemos.adapters.batch.slurm_options import priority, spread
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order, clock_s, size_bytes
 from xtreemos.aem.definition import prologue
-from xtreemos.aem.jobspec import CPUS_MAX, PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.jobs.script import Wanted, Word, inside, word
+from xtreemos.names import CPUS_MAX, PARTS_MAX
 
 VERSION: Final = "pbs_version = xos"
 QSUB: Final = Table(

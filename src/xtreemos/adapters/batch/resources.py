@@ -9,11 +9,10 @@ from typing import Any, Final
 from xtreemos.adapters.batch import hostlists, slurm_options
 from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_of, host_name, node_count, size_bytes
-from xtreemos.aem.jobspec import PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import reported
 from xtreemos.foundation.releases import Feature, query_for
-from xtreemos.names import is_reservation
+from xtreemos.names import PARTS_MAX, is_reservation
 
 _TOLD: Final = ("--gpus", "--gpus-per-node", "--gpus-per-task", "--cpus-per-gpu")
 _ONE_THREAD: Final = {"--hint": ("nomultithread", "compute_bound"), "--threads-per-core": ("1",)}
