@@ -75,6 +75,7 @@ class JobDefinition:
     share: str = "owner"
     standby: bool = False
     adopt: bool = False
+    independent: bool = field(default=False, kw_only=True)
     into: str | None = None
     part: bool = False
     """It is one more part of the parallel job `into`."""

@@ -259,6 +259,14 @@ OPTIONS: Final = (
         again=True,
     ),
     Option("--adopt", "adopt", "adopt descendant jobs whose parent has ended", spec="adopts", again=True, in_scripts="yes"),
+    Option(
+        "--independent",
+        "independent",
+        "inside a job: give the new job the cores, memory and time that it asks for, as sbatch does",
+        only="sub",
+        spec="independent",
+        in_flows=False,
+    ),
     # Restarts
     Option(
         "--retry",
