@@ -68,6 +68,7 @@ SETTINGS = {
     "XOS_BATCH_CWD": "Set in a Slurm job, for `scontrol show job`: the folder in which it started.",
     "XOS_BATCH_STDOUT": "Set in a job of `sbatch`, for `scontrol show job`: its output file.",
     "XOS_BATCH_STDERR": "Set in a job of `sbatch`, for `scontrol show job`: its error file.",
+    "XOS_BATCH_QSUB": "Set in a job of `qsub`: the folder with the commands of its batch system.",
     "XOS_BATCH_REQUEUES": "Set in a job of `sbatch` that may be requeued: the process that `scontrol requeue` ends.",
     "XOS_BATCH_SIGNAL": "Set in a Slurm job with `--signal`: the signal, and how many seconds before the time limit it is sent.",
     "XOS_RESTARTS": "Set in a job with `--requeue-signal` that was started anew: how often. `sbatch` renames it to `SLURM_RESTART_COUNT`.",

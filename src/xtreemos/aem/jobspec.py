@@ -37,6 +37,8 @@ from xtreemos.names import (
     task_index,
     unix_name,
 )
+from xtreemos.names import CPUS_MAX as CPUS_MAX  # noqa: PLC0414  # for importers
+from xtreemos.names import PARTS_MAX as PARTS_MAX  # noqa: PLC0414
 
 COPY_NOTE = "copy"
 """In a detached job's notes: the key of its copy."""
@@ -51,7 +53,6 @@ DRIVER_VARIABLE = "XOS_DRIVER"
 """Tells the parts of a detached parallel job the id under which it was submitted; of an array that of the first task."""
 RESTARTS_VARIABLE = "XOS_RESTARTS"
 """Tells a job with a `requeue_signal` how often it has been started anew. It is not set at the first start."""
-CPUS_MAX = 4096.0
 EXPECTED_BYTES_MAX = 1 << 46
 SMALL_BYTES = 256 << 20
 """Less memory than this is not booked as `Expected`."""
@@ -61,7 +62,6 @@ RETRY_MAX = 100
 PREDECESSORS_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
-PARTS_MAX = 4094
 NARROW_PARTS_MAX = 254
 """The limit of earlier releases. A job that starts with more parts is *wide*, and runs only on nodes with WIDE_FACT."""
 WIDE_FACT = "wide_parallel"
@@ -158,11 +158,20 @@ def merged(known: Sequence[str], told: Sequence[str]) -> list[str]:
 
 
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):
-    """The attempt of a job that another one descends from. `adopts`: it wants the orphans below it."""
+    """The attempt of a job that another one descends from. `adopts`: it wants the orphans below it.
+
+    `is_submitter`: the next job in the line is independent, so this ancestor only sees and controls it.
+    """
 
     job: str
     attempt: int
     adopts: bool = False
+    is_submitter: bool = False
+
+
+def parents_in(ancestors: Sequence[Ancestor]) -> Sequence[Ancestor]:
+    """Return the ancestors whose work a job is part of: those below the last submitter. They may wait for it, and lend it their room."""
+    return ancestors[max((at + 1 for at, one in enumerate(ancestors) if one.is_submitter), default=0) :] if ancestors else ()
 
 
 class Anchor(msgspec.Struct, frozen=True, array_like=True):
@@ -341,6 +350,10 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """By how much amendments have changed `wall_s`. The timers of a running batch script follow it (`node.jobs.clocks`)."""
     is_last: bool = False
     """Of one attempt: no other follows unless its node reports its end. Nodes of earlier releases ignore it."""
+    independent: bool = False
+    """It has its own cores, memory and time, although a job has submitted it (see `family`)."""
+    chain_ends_at: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
+    """Of an independent job and its descendants: when the manager ends it, in seconds since 1970. 0: it is in no chain."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -485,6 +498,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def parent(self) -> str:
         """The job that has started it; "" if a log-in has."""
         return self.ancestors[-1].job if self.ancestors else ""
+
+    @property
+    def depth(self) -> int:
+        """The number of its `parents_in`."""
+        return len(parents_in(self.ancestors))
 
     @property
     def named_node(self) -> str | None:

@@ -102,7 +102,7 @@ def is_preemptible(spec: JobSpec) -> bool:
 
     `--node` is how users keep jobs together that share /tmp. A later submission may replace the files of a copied folder.
     """
-    is_needed = spec.service or spec.reservation or spec.ancestors or spec.always or spec.drives_parts
+    is_needed = spec.service or spec.reservation or spec.depth or spec.always or spec.drives_parts
     is_tied = spec.node or spec.within or spec.drop_connections or COPY_NOTE in spec.notes
     return spec.detached and spec.keep_s is not None and "keep_s" not in spec.defaulted and not (is_needed or is_tied)
 
@@ -146,8 +146,12 @@ def in_run(spec: JobSpec, run_from: int) -> JobSpec:
 
 
 def checkpoints_of_driver(job: str, ancestors: Sequence[str]) -> tuple[str, ...]:
-    """Return all names that a detached parallel job may have used. Its line begins anew at any job that a log-in has repeated."""
-    return tuple(name for at in range(len(ancestors) + 1) for name in checkpoints_of(*ancestors[at:], job))
+    """Return all names that a detached parallel job may have used. Its line begins anew at any job that a log-in has repeated.
+
+    The line of an independent job has only one of its ancestors.
+    """
+    lines = [*(ancestors[at:] for at in range(len(ancestors) + 1)), *([one] for one in ancestors[:-1])]
+    return tuple(name for line in lines for name in checkpoints_of(*line, job))
 
 
 def ended_well(record: Mapping[str, Any]) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 
 from xtreemos.aem import released_texts
 from xtreemos.aem.course import Change, FlowStep
-from xtreemos.aem.jobspec import Ancestor
+from xtreemos.aem.jobspec import Ancestor, parents_in
 from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
@@ -380,13 +380,17 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         """Tell whether one of `jobs` is an ancestor."""
         return any(one.job in jobs for one in self.ancestors)
 
+    def works_for(self, job: str) -> bool:
+        """Tell whether this job descends from `job` without an independent submission between them."""
+        return any(one.job == job for one in parents_in(self.ancestors))
+
     def is_left_over(self, job: str, attempt: int) -> bool:
-        """Tell whether this job descends from an attempt of `job` before `attempt`."""
-        return any(one.job == job and one.attempt < attempt for one in self.ancestors)
+        """Tell whether this job is part of the work of an attempt of `job` before `attempt`."""
+        return any(one.job == job and one.attempt < attempt for one in parents_in(self.ancestors))
 
     def parent_among(self, living: Collection[str]) -> str | None:
         """Return the present parent: the job that started this job, or after its end the nearest living ancestor that adopts."""
-        if not (line := self.ancestors):
+        if not (line := parents_in(self.ancestors)):
             return None
         return next((one.job for one in reversed(line) if one.job in living and (one.adopts or one is line[-1])), None)
 

@@ -391,6 +391,36 @@ def keep(
     context.guarded(work)
 
 
+@app.command("chain-lifetime")
+def chain_lifetime(
+    time: Annotated[str | None, typer.Argument(metavar="TIME", help="Up to 365d, `off` or `default`. Administrators of the VO set it.")] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set how long a chain of jobs that submit each other lives without its user. The default is 30 days."""
+
+    def work() -> None:
+        import msgspec
+
+        from xtreemos.vo.children import chain_lifetime_s
+        from xtreemos.vo.model import CHAIN_S_MAX, JobSettings
+
+        wanted_s = None if time in (None, "default") else 0.0 if time == "off" else _duration_s(time)
+        if wanted_s is not None and wanted_s > CHAIN_S_MAX:
+            raise UsageError(f"a chain lives at most {span(CHAIN_S_MAX)}", "write for example 90d")
+        settings = _cda("settings", {}, vo)
+        if time is not None:
+            if "chain_s" not in settings:
+                raise UsageError("a core node of the VO is of an earlier release, which knows no chains", "upgrade all core nodes")
+            settings = _cda("set_settings", {"chain_s": wanted_s}, vo)
+        chain_s = chain_lifetime_s(msgspec.convert(settings, JobSettings))
+        why = "" if settings.get("chain_s") == 0 else ", because the VO admits releases before 0.5"
+        line = f"a chain of jobs ends after {span(chain_s)}" if chain_s else f"jobs cannot submit independent jobs{why}"
+        _print({"chain_s": chain_s}, as_json, line)
+
+    context.guarded(work)
+
+
 @app.command("half-life")
 def half_life(
     time: Annotated[str | None, typer.Argument(metavar="TIME", help="From 1h to 90d, or `default`. Administrators of the VO set it.")] = None,

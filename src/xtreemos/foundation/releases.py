@@ -77,6 +77,7 @@ class Feature(enum.Enum):
 
     AMENDMENTS = Release(0, 5), "runs a job whose limits were changed, and gives a running job more time"
     CAPS = Release(0, 5), "obeys the caps of members and groups, and the VO's half-life of past use"
+    INDEPENDENT_JOBS = Release(0, 5), "lets a job submit jobs with limits of their own, and ends their chain in time"
     NO_SMT = Release(0, 5), "puts the cores of a job with --no-smt on separate physical cores"
     PARALLEL_BASELINE = Release(0, 5), "rolls the files of a parallel job back to its start"
 

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.fabric.caller import JOB_ROLE, OUTLIVES, Caller
+from xtreemos.foundation import releases
 from xtreemos.names import DEPTH_MAX, serves
 from xtreemos.vo import proxies
 from xtreemos.vo.client import Issued
@@ -29,7 +30,7 @@ from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.grid import SiteEntry
 from xtreemos.vo.limits import Limits, bounds_of
-from xtreemos.vo.model import AWAY_S_MAX, SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
+from xtreemos.vo.model import AWAY_S_MAX, CHAIN_S, SKEW_S, Credentials, Issue, JobIssues, JobSettings, Proofs, PublicKeys, Session
 from xtreemos.vo.revocation import RevocationSet, line_of, login_of, sid_key
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 from xtreemos.vo.x509 import load_p256, verify_user_x509
@@ -65,6 +66,8 @@ class Word:
     detached: bool
     limits: Limits | None = None
     mandate: bytes = b""
+    is_independent: bool = False
+    """Only a submission can say so. A chain is thus a chain of jobs that the manager lists and ends."""
 
 
 def sign_ticket(ticket: Ticket, issued: Issued) -> bytes:
@@ -119,25 +122,38 @@ def _check_request(vo: str, word: Word, keys: PublicKeys, proofs: Proofs) -> Non
         raise BadCredential("personal node", f"it does not serve {word.signer.name}", hint="")
 
 
-def _limits(word: Word, now: int, paused_s: float) -> Limits:
-    """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
+def _limits(word: Word, now: int, paused_s: float, chain_s: float = 0.0) -> Limits:
+    """Return the limits for a job's certificate. If another job has signed the word, they are within that job's.
+
+    `chain_s` is the VO's lifetime of chains. Only a job that a log-in has signed gets it anew; all others get what their signer had left.
+    """
     above = bounds_of(word.signer)
+    is_independent = word.is_independent and bool(above.line)
     own = word.limits or msgspec.structs.replace(above, started_at=now, restores="")
-    if option := above.exceeded_by(own):
+    if option := above.exceeded_by(own, is_independent=is_independent):
         whose = f"job {word.signer.job}" if word.signer.job else "the robot's token"
         raise BadCredential(f"job {word.job} exceeds the {option} of {whose}", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
     if not word.detached:  # the manager bounds the pauses of a detached job
         paused_s = min(paused_s, AWAY_S_MAX)
+    chains_until = min(now + chain_s, own.chain_ends_at or math.inf, above.chains_until if above.line else math.inf)
     return msgspec.structs.replace(
         own,
         started_at=min(now, own.started_at + paused_s),
-        line=(*above.line, word.job),
+        line=(*(above.line[:1] if is_independent else above.line), word.job),
+        chains_until=chains_until if chains_until > now else 0.0,
         is_cut=above.is_cut,
         actions=above.actions,
         host=own.host if own.host and own.host.node == word.node and not above.line else None,
     )
+
+
+def chain_lifetime_s(settings: JobSettings) -> float:
+    """Return how long a chain of independent jobs lives; 0 if there are none. Earlier releases would not end a chain. Pure."""
+    if not releases.is_assured(settings.oldest_release, releases.Feature.INDEPENDENT_JOBS):
+        return 0.0
+    return CHAIN_S if settings.chain_s is None else settings.chain_s
 
 
 async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs, *, paused_s: float = 0.0) -> Credentials:
@@ -152,7 +168,8 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs, *, pau
     outlives = word.detached or word.signer.has_role(OUTLIVES)
     line = line_of(login, outlives=outlives)
     now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
-    limits = _limits(word, now, paused_s)
+    settings = await registry.settings.get("vo")
+    limits = _limits(word, now, paused_s, chain_lifetime_s(settings.record if settings else JobSettings()))
     made = Issue(serial=serial, nats_key=keys.nats, expires_at=int(min(now + LIFE_S, limits.ends_at or math.inf)))
     if made.expires_at <= now:
         raise BadCredential(f"the time of job {word.job} is over", hint="")

@@ -37,6 +37,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job was given; None is no limit. Its `wall_s` counts from `started_at`, in seconds since 1970.
 
     `line`: the jobs below a log-in down to this one. With `is_cut` it begins at the last job whose certificate had no limits. The core node sets both.
+    The line of an independent job is the first job of its submitter's line, and itself.
     """
 
     where: str | None = None
@@ -54,6 +55,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the token of the log-in allows; set for every token with limits. The issuer passes it on to all descendants."""
     host: SessionHost | None = None
     """Makes a job an interactive session, which sees other jobs of its user (`aem.interactive`). No child inherits it."""
+    chain_ends_at: float = 0.0
+    """See `JobSpec.chain_ends_at`. It binds all descendants."""
+    chains_until: float = 0.0
+    """The latest `chain_ends_at` of the independent jobs that this job submits; 0: it may submit none. Only a core node sets it."""
 
     def allows(self, action: str) -> bool:
         """Tell whether the token of the log-in allows one of ACTIONS."""
@@ -61,22 +66,27 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def ends_at(self) -> float | None:
-        """When its time is over, with the tolerance for clocks."""
-        return None if self.wall_s is None else self.started_at + self.wall_s + SKEW_S
+        """When its time or its chain is over; the former with the tolerance for clocks."""
+        by_time = None if self.wall_s is None else self.started_at + self.wall_s + SKEW_S
+        return min(filter(None, (by_time, self.chain_ends_at)), default=None)
 
-    def exceeded_by(self, child: Limits) -> str:
+    def exceeded_by(self, child: Limits, *, is_independent: bool = False) -> str:
         """Name the option by which `child` has more than this job; "" if there is none. Raises BadQuery.
 
         The child's time is compared with this job's whole time, because only this job's node knows for how long its clock has stopped.
+        An independent job is bound by the end of its chain in place of cores, memory and time.
         """
         within = {
             "--allow": self.allows("run"),
             "--on": self.where is None or query.conditions(query.parse(self.where)) <= query.conditions(query.parse(child.where)),
             "--files": filescope.is_within(child.volumes, self.volumes),
             "--within": self.within in ("", child.within),
-            "--cpus": _is_within(child.cpus, self.cpus),
-            "--memory": _is_within(child.memory_bytes, self.memory_bytes),
-            "--time": _is_within(child.wall_s, self.wall_s),
+            "--cpus": is_independent or _is_within(child.cpus, self.cpus),
+            "--memory": is_independent or _is_within(child.memory_bytes, self.memory_bytes),
+            "--time": is_independent or _is_within(child.wall_s, self.wall_s),
+            "chain lifetime": _is_within(
+                child.chain_ends_at or None, self.chains_until if is_independent else self.chain_ends_at or None
+            ),
             "checkpoints": not (child.restores and self.line),
         }
         return next((option for option, holds in within.items() if not holds), "")

@@ -23,6 +23,9 @@ AWAY_TICKET_S: Final = AWAY_S_MAX + 3600
 """The life of such a job's ticket for files, which is renewed every hour and outlasts the certificate that has signed it."""
 JOB_S_MAX: Final = 30 * 86400
 """What a session has signed for a detached job is good for so long, also after it has ended."""
+CHAIN_S: Final = 30 * 86400
+"""The default of `JobSettings.chain_s`."""
+CHAIN_S_MAX: Final = 365 * 86400
 FOR_EVER: Final = 1 << 52
 NODE_CREDENTIAL_S: Final = 30 * 86400
 """Life of a node's credentials: a machine may be off for a holiday; revocation is pushed, not waited for."""
@@ -268,6 +271,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     `has_no_older_nodes`: the VO has never admitted a release before that one, so jobs need no condition against such nodes.
     Release 0.4 drops it, which is the safe value.
     `half_life_s`: of past use in the order of service; None: as the software has it. It can be set only when no core node would drop it.
+    `chain_s`: the lifetime of a chain of independent jobs; None: CHAIN_S; 0: there are none. It can be set only as `half_life_s` can.
     """
 
     lost_after_s: float | None = None
@@ -277,6 +281,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     oldest_release: str = ""
     has_no_older_nodes: bool = False
     half_life_s: float | None = None
+    chain_s: float | None = None
 
 
 class Shares(Record, frozen=True, kw_only=True):

@@ -203,4 +203,6 @@ def _excess(limits: Limits, mandate: Mandate, above: Limits) -> str:
         return "the view of an ssh session"
     if limits.actions != above.actions:
         return "--allow"
+    if limits.chains_until:
+        return "independent jobs"
     return mandate.limits.exceeded_by(limits) or above.exceeded_by(limits)

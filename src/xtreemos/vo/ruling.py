@@ -16,7 +16,7 @@ from xtreemos.names import HALF_LIVES_S, KEEP_S_MIN, LOST_AFTER_S, SHARES, check
 from xtreemos.vo import caps, isolation, oldest_release, policy_text, rule_versions, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.model import JobSettings, Shares, StorageSettings
+from xtreemos.vo.model import CHAIN_S_MAX, JobSettings, Shares, StorageSettings
 from xtreemos.vo.sessions import NoParams
 
 AUDITED_CHARS: Final = 2000
@@ -37,6 +37,7 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
     preempt_s: float | msgspec.UnsetType | None = msgspec.UNSET
     half_life_s: Annotated[float, msgspec.Meta(ge=HALF_LIVES_S[0], le=HALF_LIVES_S[1])] | msgspec.UnsetType | None = msgspec.UNSET
+    chain_s: Annotated[float, msgspec.Meta(ge=0, le=CHAIN_S_MAX)] | msgspec.UnsetType | None = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
     oldest_release: str | msgspec.UnsetType = msgspec.UNSET
     force: bool | msgspec.UnsetType = msgspec.UNSET
@@ -143,6 +144,8 @@ def table(desk: Desk) -> dict[str, Method]:
         _check_times(wanted)
         if wanted.half_life_s is not None:
             releases.require_assured(await desk.registry.oldest_release(), releases.Feature.CAPS, "other half-lives of past use")
+        if wanted.chain_s is not None:
+            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.INDEPENDENT_JOBS, "chains of jobs")
         if "oldest_release" in changes:
             await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
         stored = await desk.registry.settings.change("vo", lambda old: oldest_release.changed(old or JobSettings(), changes))

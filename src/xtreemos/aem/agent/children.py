@@ -9,6 +9,7 @@ import asyncio
 import dataclasses
 import functools
 import logging
+import math
 import signal
 import time
 from collections import deque
@@ -133,14 +134,23 @@ class Kin:
         """Replace the description of the job, whose time limit has changed."""
         self.parent = parent
 
-    def child(self, wish: JobSpec, certified: str | None = None) -> JobSpec:
-        """Return what is started for a wish. `certified` is the query in the job's certificate."""
+    def child(self, wish: JobSpec, certified: Limits) -> JobSpec:
+        """Return what is started for a wish. `certified` are the limits in the job's certificate."""
         _refuse_into(wish.into)
+        if wish.independent:
+            family.check_chain(wish.wall_s, certified, time.time())
         spec = family.inherit(wish, self.parent, time.time() - self._paused_s(), certified)
         if spec.part is not None and (course := self.parent.spec.course) is not None and course.parts is not None:
             spec = msgspec.structs.replace(spec, command=self.parent.spec.command)  # checkpoints are listed by it
-        self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
+        if not spec.independent:  # `among` would take it for a child
+            self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
         return spec
+
+    def fits(self, wish: JobDefinition) -> bool:
+        """Tell whether a child would get all the cores, memory and time that a definition states."""
+        own = self.parent.spec
+        left_s = math.inf if own.wall_s is None else self.parent.started_at + own.wall_s - time.time() + self._paused_s()
+        return (wish.wall_s or 0.0) <= left_s and not family.cut_line(wish.cpus, wish.memory_bytes, own)
 
     def among(self, statuses: Iterable[JobStatus]) -> list[JobStatus]:
         """Return those of these jobs that the job sees: itself, its descendants, and for an interactive session the open ones.
@@ -226,6 +236,10 @@ class _Core(AgentCore):
                 ask_booked=detached.booked_nodes,
             )
 
+    def may_chain(self) -> bool:
+        """Tell whether the job's present credentials allow independent jobs."""
+        return bool(self._session.limits.chains_until)
+
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
         """An older node takes no ticket from a job. The child brings one for any node, which ends with the detached job above it, or with the log-in."""
         if await self._tickets.give(node, spec.volumes):
@@ -239,7 +253,7 @@ class _Core(AgentCore):
         if self.driver is not None:  # not on the driver's command line, where an earlier release would refuse it
             wish = msgspec.structs.replace(wish, repeatable_children=self._kin.parent.spec.repeatable_children)
         wish = _accepted(charged(wish, of_driver=self.driver is not None), self._session)
-        return self._kin.child(wish, self._session.limits.where)
+        return self._kin.child(wish, self._session.limits)
 
     async def prepare(self, chosen: JobDefinition, hello: Hello) -> JobSpec:
         """The parts of a driver that `xos restart` has submitted go on from its checkpoint.
@@ -302,9 +316,10 @@ class _Detached(Detached):
         self._kin = kin
 
     async def submit(self, spec: JobSpec) -> str:
-        self._kin.has_submitted.set()
-        await self._kin.announce()
-        return await super().submit(self._kin.child(_accepted(spec, self._session), self._session.limits.where))
+        if not spec.independent:  # a restore may repeat an independent submission, as Slurm's requeue does
+            self._kin.has_submitted.set()
+            await self._kin.announce()
+        return await super().submit(self._kin.child(_accepted(spec, self._session), self._session.limits))
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         return self._kin.among(await super().statuses_of(jobs))
@@ -343,10 +358,11 @@ class _Api(JobsApi):
     own_job: JobSpec
 
     def __init__(
-        self, kin: Kin, core: AgentCore, detached: Detached, whoami: Callable[[], dict[str, Any]], *, ask_cda: AskCda, beside: Tasks
+        self, kin: Kin, core: _Core, detached: Detached, whoami: Callable[[], dict[str, Any]], *, ask_cda: AskCda, beside: Tasks
     ) -> None:
         super().__init__(core, detached, _Finder(kin, core, detached), whoami=whoami)
         self.own_job = kin.parent.spec
+        self._kin, self._may_chain = kin, core.may_chain
         self.attributes = Attributes(core.pool, core.user, kin.parent.node)
         self.holder = Holder(self, core.pool, ask_cda, beside)
 
@@ -362,11 +378,14 @@ class _Api(JobsApi):
 
     async def submit(self, options: JobDefinition, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
         self._check_submission(options)
-        if line := family.cut_line(options.cpus, options.memory_bytes, self.own_job):
+        if options.independent and not self._may_chain() and self._kin.fits(options):
+            options = dataclasses.replace(options, independent=False)
+            await warn(f"independent jobs are not available, so this is a child within the limits of job {self.own_job.job}")
+        if line := family.cut_line(options.cpus, options.memory_bytes, family.as_parent_of(options.independent, self.own_job)):
             await warn(line)
         if options.priority > 0:
             await warn("a job cannot set a priority above 0, so its child gets 0")
-        if self.own_job.gpu_count and options.gpu_count:
+        if self.own_job.gpu_count and options.gpu_count and not options.independent:
             await warn(f"job {self.own_job.job} lends no GPU to its children, so it must not wait for one that needs its cards")
         return await super().submit(options, caller, stdin=stdin, warn=warn)
 
@@ -467,7 +486,8 @@ class JobAgent:
         while True:
             await asyncio.sleep(DETACHED_POLL_S)
             try:
-                causes = [_cause_of(one) for one in await self._api.list() if one.detached and not one.has_ended]
+                listed, job = await self._api.list(), self._parent.spec.job
+                causes = [_cause_of(one) for one in listed if one.detached and not one.has_ended and one.works_for(job)]
             except XosError as error:
                 log.debug("%s does not learn whether its children wait: %s", self._parent.key, error)
             else:

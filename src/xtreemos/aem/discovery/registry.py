@@ -353,6 +353,11 @@ class RegistryView:
             log.info("the withdrawn reservations are not known: %r", error)
             return {}
 
+    @property
+    def has_just_failed(self) -> bool:
+        """Whether the latest read of the standing `--on` or of the attested values has got no answer."""
+        return self._standing.is_in_outage or self._nodes.is_in_outage
+
     async def spent_budget(self) -> str:
         """Describe a spent budget of the user; "" if none is known. It comes with the standing `--on`."""
         return "" if await self._standing.fresh_or_last() is None else self._spent_budget

@@ -502,6 +502,9 @@ class Machine:
         if job.row.user in self._erased and job.row.guest is None:
             self._spared.append(job)
         job.ended_s = self._now_s
+        if job.is_past_chain:
+            reason = "its chain of jobs has reached the VO's limit (`xos vo chain-lifetime`)"
+            exit_ = exit_ and {**exit_, "reason": reason}
         if job.row.ended_by:
             asked = f"administrator {job.row.ended_by} asked to end it"
             reason = f"{reason or 'killed'}, {asked}" if reason or not exit_ else asked
@@ -959,6 +962,7 @@ class Machine:
         for job in self._withdrawn():
             self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
         self._end_revoked()
+        self._end_chains()
         self._forget_old()
         self._access.forget_old(self._now_s)
         self._scheduler.look_at_clock(self._nodes.values())
@@ -1015,6 +1019,16 @@ class Machine:
                 why = self._revocations.why(job.record, job.row.submitted_at)
                 self._end(job, Outcome.REJECTED, why or f"the rights of {job.row.user} were withdrawn after it was submitted")
             elif judged[seq]:
+                self._cancel(job)
+
+    def _end_chains(self) -> None:
+        """End the jobs whose chain is over. Holds, retries and a node's silence do not postpone that."""
+        now_at = self._now_at()
+        for job in [job for job in self._jobs.values() if 0 < job.chain_ends_at <= now_at and not job.is_past_chain]:
+            job.is_past_chain = True
+            if job.row.state is State.QUEUED:
+                self._end(job, Outcome.REJECTED)
+            elif job.row.state is not State.ENDED:
                 self._cancel(job)
 
     def _end_those_without_folder(self) -> None:

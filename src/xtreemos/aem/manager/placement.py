@@ -168,6 +168,10 @@ class Job:
     """See `keep.is_preemptible`."""
     is_apart: bool = False
     """A node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
+    chain_ends_at: float = 0.0
+    """See `JobSpec.chain_ends_at`."""
+    is_past_chain: bool = False
+    """This manager has begun to end it for that reason."""
     hours_reason: str = ""
     """Why the owners' hours keep a detached parallel job in the queue (`hours.py`)."""
 
@@ -272,6 +276,7 @@ class Job:
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
         self.confinement = Confinement.of(spec)
+        self.chain_ends_at = spec.chain_ends_at
         self.is_task, self.loses_little = spec.count > 1, legacy.loses_little(spec)
         self.is_kept, self.is_preemptible = spec.keep_s is not None, keep.is_preemptible(spec)
         self.update_request()

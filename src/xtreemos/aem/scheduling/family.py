@@ -1,6 +1,10 @@
 """A job among its ancestors: what a child inherits, and when there is room for one. Pure.
 
 Each job carries all its ancestors, so nobody keeps a tree, and none is lost with a node or with a job in its middle.
+
+An *independent* job inherits where it may run and which files it has, but no cores, memory or time. Its submitter stays its last ancestor,
+so that it can list and cancel it. The jobs that it starts in turn name only the tree's first job above it, so a *chain* of such jobs has any
+length. In place of the depth, `JobSpec.chain_ends_at` bounds the chain.
 """
 
 from __future__ import annotations
@@ -14,12 +18,21 @@ from xtreemos.aem import interactive, keep
 from xtreemos.aem.definition import legacy, table
 from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
 from xtreemos.aem.scheduling.model import Request
+from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, query
+from xtreemos.foundation.clocks import span
 from xtreemos.names import DEPTH_MAX
 from xtreemos.vo.limits import Limits, bounds_of
 
 UNLIMITED: Final = -1
+_NO_LIMITS: Final = Limits()
+
+
+class NotIndependent(PermissionRefused):
+    """A job cannot submit this independent job: the VO allows none, or it would outlast its chain. Nothing was submitted."""
+
+    code = "not-independent"
 
 
 class Parent(msgspec.Struct, frozen=True):
@@ -73,16 +86,16 @@ class SubleaseReply(msgspec.Struct, frozen=True):
     freezes: bool
 
 
-def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None = None) -> JobSpec:
+def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: Limits = _NO_LIMITS) -> JobSpec:
     """Return the child that a job gets for its wish: of each limit the smaller one, and of time what the parent has left.
 
-    `certified` is the query in the parent's certificate.
+    `certified` are the limits in the parent's certificate.
 
     Raises:
         BadSpec: the tree is too deep, the parent's time is over, or the wish names volumes that the parent does not have.
     """
-    own = parent.spec
-    if len(own.ancestors) >= DEPTH_MAX:
+    own, line = as_parent_of(wish.independent, parent.spec), _line_below(parent, certified, is_submitter=wish.independent)
+    if len(line) > DEPTH_MAX:
         raise BadSpec(
             f"job {own.job} is {DEPTH_MAX} generations below a log-in, and cannot start jobs", "run the program in this job"
         )
@@ -94,14 +107,15 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         raise BadSpec(f"job {own.job} has --files {filescope.text_of(own.volumes or {})}, and its child cannot have more")
     if own.within and wish.within not in ("", own.within):
         raise BadSpec(f"job {own.job} runs within {own.within.partition('.')[0]}, and so do its children")
-    where, inherited = legacy.handed_down(own, certified), {}
+    where, inherited = legacy.handed_down(parent.spec, certified.where), {}
     for option in (one for one in table.CARRIED if one.child):
         asked, held = getattr(wish, option.spec), getattr(own, option.spec)
         inherited[option.spec] = _least(asked, held) if option.child == "least" else asked or held
     return msgspec.structs.replace(
         wish,
         **inherited,
-        ancestors=parent.line,
+        ancestors=line,
+        chain_ends_at=certified.chains_until if wish.independent else own.chain_ends_at,
         part=wish.part and msgspec.structs.replace(wish.part, has_pinned_driver=own.drives_parts and Request.of(own).is_pinned),
         notes=interactive.notes_of(wish, own, parent.node),
         anchor=None if wish.detached else parent.anchor,
@@ -109,12 +123,43 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float, certified: str | None 
         volumes=volumes,
         folders=tuple(dict.fromkeys((*own.folders, *wish.folders))) if volumes == own.volumes else wish.folders,
         wall_s=_least(wish.wall_s, left_s),
-        where=wish.where if where in (None, wish.where) else both(wish.where, f"({where})"),
+        where=_where_of(wish, where),
         lost_after_s=wish.lost_after_s or (None if wish.detached else own.lost_after_s),
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits
         | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
     )
+
+
+def as_parent_of(is_independent: bool, own: JobSpec) -> JobSpec:
+    """Return a job with only those limits that bind a job which it starts."""
+    return msgspec.structs.replace(own, cpus=None, memory_bytes=None, wall_s=None, course=None) if is_independent else own
+
+
+def _line_below(parent: Parent, certified: Limits, *, is_submitter: bool) -> tuple[Ancestor, ...]:
+    *above, own = parent.line
+    if parent.spec.independent:  # the certificate names the first job: a line begins anew where a log-in has repeated a job
+        above = [msgspec.structs.replace(one, is_submitter=True) for one in above if one.job in certified.line[:1]][:1]
+    return (*above, msgspec.structs.replace(own, is_submitter=is_submitter))
+
+
+def _where_of(wish: JobSpec, inherited: str | None) -> str | None:
+    if inherited in (None, wish.where):
+        return wish.where
+    if wish.independent:  # the query must not grow with each link of a chain
+        added = query.without(wish.where, [inherited])
+        return both(inherited, f"({added})") if added else inherited
+    return both(wish.where, f"({inherited})")
+
+
+def check_chain(wall_s: float | None, certified: Limits, now_at: float) -> None:
+    """Raise NotIndependent unless a job with this certificate may submit an independent job with this time limit."""
+    if not certified.chains_until:
+        why = "this job cannot submit jobs with more cores, memory or time than it has itself"
+        raise NotIndependent(why, "see `xos vo chain-lifetime` where you are logged in; a core node must answer, too")
+    if (left_s := certified.chains_until - now_at) <= (wall_s or 0.0):
+        why = f"the job would outlast its chain of jobs, which ends in {span(max(left_s, 0.0))}"
+        raise NotIndependent(why, "submit it where you are logged in; `xos vo chain-lifetime` shows the VO's limit")
 
 
 def limits_for(spec: JobSpec, started_at: float, above: str | None = None) -> Limits:
@@ -129,6 +174,7 @@ def limits_for(spec: JobSpec, started_at: float, above: str | None = None) -> Li
         started_at=started_at,
         within=spec.within,
         restores=spec.resume if spec.drives_parts else "",
+        chain_ends_at=spec.chain_ends_at,
     )
 
 
@@ -137,6 +183,8 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
     limits, course = bounds_of(signer), spec.course
     if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
         return f"job {signer.job} signed a job that is not its child"
+    if spec.independent != (spec.depth == 0) or (spec.independent and not spec.detached):
+        return f"job {signer.job} signed a job that is neither its child nor an independent submission"
     own = keep.checkpoints_of(*limits.line, series=spec.part.series) if spec.part else ()
     is_kept_part = spec.part is not None and spec.resume in (*own, limits.restores)
     for_logins = {
@@ -149,7 +197,7 @@ def why_no_child(spec: JobSpec, signer: Caller) -> str:
         return f"a child of job {signer.job} cannot use {used}"
     if course and course.always and limits.wall_s is not None:
         return f"job {signer.job} has --time, so its child cannot use --always"
-    option = limits.exceeded_by(limits_for(spec, spec.submitted_at, limits.where))
+    option = limits.exceeded_by(limits_for(spec, spec.submitted_at, limits.where), is_independent=spec.independent)
     return option and f"job {spec.job} exceeds the {option} of its parent, job {signer.job}"
 
 

@@ -101,7 +101,7 @@ def _is_pinned(spec: JobSpec) -> bool:
     """
     if spec.service or spec.always or spec.reservation or spec.into or "wall_s" in spec.defaulted or ENV_FAR_END in spec.env:
         return False
-    if spec.ancestors and not (spec.part and spec.part.has_pinned_driver):
+    if spec.depth and not (spec.part and spec.part.has_pinned_driver):
         return False
     shares_sandbox = spec.count > 1 and spec.may_share_sandbox
     return spec.gpu_count > 0 or spec.named_node is not None or spec.display or spec.drives_parts or shares_sandbox
@@ -114,7 +114,7 @@ class Request(NamedTuple):
     where: str | None = None
     node: str | None = None
     depth: int = 0
-    """The number of the job's ancestors."""
+    """See `JobSpec.depth`."""
     service: str = ""
     """The service of which the job is a replica."""
     reservation: str = ""
@@ -161,7 +161,7 @@ class Request(NamedTuple):
             resources=Resources(spec.cpus or 0.0, spec.memory_bytes or 0, 1, spec.gpu_count),
             where=spec.where,
             node=spec.node,
-            depth=len(spec.ancestors),
+            depth=spec.depth,
             service=spec.service,
             reservation=spec.reservation,
             wall_s=spec.wall_s,

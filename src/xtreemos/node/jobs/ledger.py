@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, parents_in
 from xtreemos.aem.manager.model import CHARGED_USERS_MAX, ENDS_MAX, Capacity
 from xtreemos.aem.scheduling.caps import Depths, deepest
 from xtreemos.aem.scheduling.fit import fits
@@ -82,16 +82,16 @@ def _depths(attempts: Iterable[Running], users: Collection[str]) -> dict[str, tu
     """Return `Capacity.depths` for these users."""
     children: dict[str, list[Depths]] = {}
     for one in attempts:
-        if one.ancestors and one.user in users:
-            children.setdefault(one.user, []).append(Depths.of(len(one.ancestors), one.gpus))
+        if one.depth and one.user in users:
+            children.setdefault(one.user, []).append(Depths.of(one.depth, one.gpus))
     return {user: deepest(depths) for user, depths in children.items()}
 
 
 def _lent(drivers: Sequence[Running], vo: str) -> tuple[Resources, ...]:
     """Add up what drivers lend to the jobs of a VO, by depth. Those of other VOs lend only their slots, and none its expected needs or GPUs."""
     lent = []
-    for depth in range(min(DEPTHS, max((len(one.ancestors) + 1 for one in drivers), default=0))):
-        level = [one for one in drivers if len(one.ancestors) == depth]
+    for depth in range(min(DEPTHS, max((one.depth + 1 for one in drivers), default=0))):
+        level = [one for one in drivers if one.depth == depth]
         lent.append(dataclasses.replace(_limits([one for one in level if one.vo == vo]), slots=len(level), gpus=0))
     return tuple(lent)
 
@@ -274,7 +274,7 @@ class Ledger:
     def lenders(self, spec: JobSpec) -> list[Running]:
         """Return the attempts whose cores and memory a job may borrow."""
         own = (one for one in self._living_drivers() if (one.vo, one.user) == (spec.vo, spec.user))
-        return [one for one in own if len(one.ancestors) < len(spec.ancestors)]
+        return [one for one in own if one.depth < spec.depth]
 
     def pipeline(self, spec: JobSpec) -> list[Running]:
         """Return the user's attempts with which a job may share cores, because pipes join them to it directly or through each other."""
@@ -389,7 +389,7 @@ class Ledger:
         """Refuse a foreground child for good if it needs cards of its own ancestors, which wait for it. A detached child can outlive them."""
         if spec.detached or not spec.ancestors or not spec.gpu_count:
             return None
-        line = {(spec.vo, spec.user, one.job, one.attempt) for one in spec.ancestors}
+        line = {(spec.vo, spec.user, one.job, one.attempt) for one in parents_in(spec.ancestors)}
         holders = [one for one in self.entries() if one.cards and (one.vo, one.user, one.job, one.attempt) in line]
         held = {uuid for one in holders for uuid in one.cards}
         if not held or len(gpus.choose(self._cards(), held, spec.gpu_count, spec.gpu_query)) == spec.gpu_count:

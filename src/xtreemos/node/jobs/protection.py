@@ -40,7 +40,7 @@ class Booking(NamedTuple):
     account: Account
     memory_bytes: int
     depth: int = 0
-    """The number of the job's ancestors."""
+    """See `JobSpec.depth`."""
     lends: bool = False
 
 
@@ -150,7 +150,7 @@ class Protection(JobHook, Component):
 
     async def before_start(self, running: Running) -> None:
         self._wake.set()
-        if self._limits or (running.ancestors and running.use.memory_bytes):
+        if self._limits or (running.depth and running.use.memory_bytes):
             await self._update_limits()
 
     async def recover(self, _known: KnownToJobd, _life: str) -> None:
@@ -203,7 +203,7 @@ class Protection(JobHook, Component):
                 one.container,
                 Account(one.vo, one.user),
                 0 if one.into else min(one.use.memory_bytes or 0, self._capacity_bytes),
-                len(one.ancestors),
+                one.depth,
                 bool(one.use.memory_bytes) and self._lends(one),
             )
             for one in self._live.values()

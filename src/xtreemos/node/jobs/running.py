@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes
+from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes, parents_in
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
@@ -190,6 +190,11 @@ class Running:
             self.killed_s = boot_clock_s()
         if self.exit is not None and isinstance(number, int) and number in SENT:
             self.late_signal = int(number)
+
+    @property
+    def depth(self) -> int:
+        """See `JobSpec.depth`."""
+        return len(parents_in(self.ancestors))
 
     @property
     def is_frozen(self) -> bool:

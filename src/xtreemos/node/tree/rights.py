@@ -252,4 +252,5 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
     if not views[0].get("has_rights", True):  # an older manager does not say
         raise NoChildren(f"job {spec.job} was killed, is past its time, or is a notice")
     limits = family.limits_for(spec, views[0]["started_at"] or time.time(), bounds_of(submission.caller).where)
-    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True, limits=limits, mandate=spec.mandate)
+    at, signer = int(spec.submitted_at), submission.caller
+    return children.Word(signer, at, spec.job, node, detached=True, limits=limits, mandate=spec.mandate, is_independent=spec.independent)

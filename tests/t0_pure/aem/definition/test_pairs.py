@@ -21,6 +21,7 @@ from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import query
 from xtreemos.foundation.releases import Feature, query_for
+from xtreemos.vo.limits import Limits
 
 PROGRAM = "-- python3 fit.py --keep"
 SERVICE = "--name wiki --port 80"
@@ -217,7 +218,9 @@ def test_a_child_keeps_the_condition_on_gpus_that_a_certificate_of_an_earlier_re
     signer = holder(parent, parent.where)
     assert family.why_no_child(family.inherit(plain, family.Parent(parent, 1, 0.0), 0.0), signer)
     for asked in (plain, parent):
-        assert not family.why_no_child(family.inherit(asked, family.Parent(parent, 1, 0.0), 0.0, parent.where), signer)
+        assert not family.why_no_child(
+            family.inherit(asked, family.Parent(parent, 1, 0.0), 0.0, Limits(where=parent.where)), signer
+        )
 
 
 def test_needs_are_learned_for_the_users_program():

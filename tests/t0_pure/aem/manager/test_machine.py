@@ -924,6 +924,24 @@ def test_the_manager_follows_no_move_to_a_node_that_the_jobs_on_excludes(is_excl
     assert ("which its --on excludes" in bench.row(1).reason) is is_excluded
 
 
+def test_the_manager_ends_a_chain_in_time_also_if_its_jobs_are_held_or_their_node_is_silent():
+    bench = Bench()
+    bench.beat()
+    for number, is_held, left_s in ((1, False, 100), (2, True, 100), (3, False, 200)):
+        bench.submit(number, files=b"ticket", retry=1, course=Course(is_held=is_held), chain_ends_at=bench.now_at + left_s)
+    accept(bench, "n1", 1, 3)
+    bench.machine = bench.make(2, seq=3)
+    bench.now_at += 100
+    bench.wait(1)
+    views = answer_of(bench.ask("status", jobs=[job_name(number) for number in (1, 2, 3)])).result["jobs"]
+    assert [(view["cancelled"], view["outcome"], view["has_rights"]) for view in views] == [
+        (True, None, False),
+        (False, "rejected", False),
+        (False, None, True),
+    ]
+    assert "xos vo chain-lifetime" in bench.row(2).reason
+
+
 def test_jobs_of_a_revoked_signer_end_also_on_a_silent_node_and_stay_ended_when_the_revocation_is_forgotten():
     bench = Bench()
     bench.beat()

@@ -65,6 +65,7 @@ from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.recovery.failures import Failure, Scope, classify, uses_attempt
 from xtreemos.aem.recovery.machine import JobMachine, Terms
 from xtreemos.aem.recovery.timeouts import LOST_S, START_S
+from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.scheduling.rootless import lacking_error
@@ -168,7 +169,8 @@ class AgentCore:
         """
         if self.registry and is_new and (defaults := await self.registry.defaults(other_user)).stated():
             standing = standing if other_user else await self.registry.standing_on()
-            chosen = with_defaults(chosen, defaults, self.own_job, standing=standing)
+            parent = self.own_job and family.as_parent_of(chosen.independent, self.own_job)
+            chosen = with_defaults(chosen, defaults, parent, standing=standing)
         chosen = await self._file_work.resolved(chosen)
         if chosen.files is None and self.tickets and (scope := self.tickets.token_scope) is not None:
             chosen = dataclasses.replace(chosen, files=filescope.text_of(scope))

@@ -538,7 +538,7 @@ class NodeJobs:
             elif is_new:
                 if not judged.admitted and self._hooks.draining():  # nothing waits between the further tasks of one record
                     raise TryLater(f"node {self._node} takes no new jobs")
-                self._check_room(len(spec.ancestors))
+                self._check_room(spec.depth)
                 if not judged.admitted:
                     await self._hooks.admit(submission, start.attempt)
                     judged.admitted = True
@@ -685,7 +685,7 @@ class NodeJobs:
             if (
                 held is not None
                 and held.submission is not None
-                and free + lent_to(len(held.submission.spec.ancestors), capacity.drivers) > 0
+                and free + lent_to(held.submission.spec.depth, capacity.drivers) > 0
             ):
                 self._pending.remove(key)
                 return [key]

@@ -176,7 +176,7 @@ class Changer:
                 raise NotChanged(f"{_called(jobs)} has no time limit to add to")
             limits = msgspec.structs.replace(limits, wall_s=spec.wall_s + changes.more_s)
         own = self._core.own_job
-        if own is not None and own.wall_s is not None and (limits.wall_s or 0.0) > (spec.wall_s or 0.0):
+        if own and own.wall_s is not None and not spec.independent and (limits.wall_s or 0.0) > (spec.wall_s or 0.0):
             raise NotChanged(f"job {own.job} has a time limit, so it cannot give its children more time")
         amendment, spec = self._detached.amendment(record, jobs, limits, _asked_seq(group[0]))
         await startable.check_open(spec, self._core.registry)

@@ -393,6 +393,7 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello, 
         job=job_id(os.urandom(8)),
         forced=checkpoint if force else "",
         predecessors=(*saved.predecessors, saved.job)[-PREDECESSORS_MAX:],
+        chain_ends_at=0.0,
         first_submitted_at=saved.first_submitted_at or saved.submitted_at,
         course=None,  # it waits for nothing, and is no step
         seen=None if saved.detached else Seen(anew=True),

@@ -8,6 +8,7 @@ import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
+from xtreemos.aem.agent.runs.control.named import KnownJobs
 from xtreemos.aem.agent.runs.parts import baseline
 from xtreemos.aem.agent.runs.submission.origins import Origins
 from xtreemos.aem.agent.runs.submission.silence import Silence
@@ -56,6 +58,17 @@ from xtreemos.vo.sites import CORE_SITE
 
 FIND_AGAIN_S = 120.0
 """After a change of site, the new heads know the former site's jobs within this time."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Unfiltered:
+    detached: Detached
+
+    async def tasks(self, array: str) -> list[str]:
+        return await self.detached.tasks(array)
+
+    async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
+        return await Detached.statuses_of(self.detached, jobs)
 
 
 class Detached:
@@ -109,6 +122,8 @@ class Detached:
             spec = msgspec.structs.replace(spec, outbox=outbox)
         if spec.course is not None and spec.course.names:
             spec = msgspec.structs.replace(spec, course=await self._with_named(spec, spec.course))
+        if spec.chain_ends_at and not self._session.limits.line:  # a job that its user repeats or restores leaves its chain
+            spec = msgspec.structs.replace(spec, chain_ends_at=0.0)
         if needed := features_needed(spec):
             await self._client.require(needed)
         elif spec.course is not None:
@@ -129,7 +144,8 @@ class Detached:
             spec = self._learner.with_needs(spec)
         if self._locality is not None:
             spec = await self._locality.with_data(spec, is_urgent=False)
-        site = None if elsewhere or is_notice else self._session.site_entry
+        is_link = spec.independent and bool(spec.chain_ends_at)  # only a core node certifies it
+        site = None if elsewhere or is_notice or is_link else self._session.site_entry
         if site is not None or spec.mandate:  # a repeated job has that of its former submission
             limits = limits_for(spec, spec.submitted_at, self._session.limits.where)
             spec = msgspec.structs.replace(spec, mandate=mandate_for(spec.job, limits, self._session.issued, site))
@@ -212,6 +228,10 @@ class Detached:
         """Return those of `jobs` that are detached jobs of the user."""
         return self._seen(await self._client.known(jobs))
 
+    def unfiltered(self) -> KnownJobs:
+        """Return the user's jobs as a log-in finds them, also if a job asks. An independent job may wait for any of them."""
+        return _Unfiltered(self)
+
     async def numbers(self, count: int) -> range:
         """See `JobsClient.numbers`."""
         return await self._client.numbers(count)
@@ -230,6 +250,8 @@ class Detached:
         if self._session.is_refused_by(self._fabric) or self._session.is_over:
             return False
         if self._session.site == CORE_SITE and not self._client.has_sites:
+            return True
+        if self._registry.has_just_failed:  # the manager may answer meanwhile, or be on another core node
             return True
         try:
             await self.check_manager()

@@ -173,13 +173,14 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
     after: dict[str, When] = {}
     conditions: dict[str, Condition] = {}
     paired: list[str] = []
+    known = detached.unfiltered() if spec.independent else detached
     for word in (word for word, pattern in names.items() if pattern is None):
         name, colon, when = word.rpartition(":")
         if not colon or "/" in when:  # a whole name, xos://VO/jobs/NAME, has a colon of its own
             name, when = word, "ok"
         if when not in ("ok", "any", "failed", "started", "each"):
             raise UsageError(f"--after {word}: a job is awaited as JOB, JOB:ok or JOB:any, or with :failed, :started or :each")
-        jobs = (await resolve([name], detached, spec.vo))[0].jobs
+        jobs = (await resolve([name], known, spec.vo))[0].jobs
         if when == "each" and (task_index(jobs[0]) or len(jobs) < spec.count):
             raise UsageError(f"--after {word}: {name} is no array of at least {spec.count} tasks")
         paired += jobs[:1] if when == "each" else []
@@ -189,7 +190,7 @@ async def _awaited(words: Iterable[str], spec: JobSpec, detached: Detached) -> C
             after[job] = "any" if when != "ok" and after.get(job) != "ok" else "ok"
             if when in _CONDITIONS:
                 conditions[job] = _CONDITIONS[when]
-    for job in sorted({*after, *paired} - {status.job for status in await detached.statuses_of([*after, *paired])}):
+    for job in sorted({*after, *paired} - {status.job for status in await known.statuses_of([*after, *paired])}):
         raise detached.unless_absent(NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`"))
     patterns = [pattern for pattern in names.values() if pattern is not None]
     return msgspec.structs.replace(spec.course or Course(), after=after, conditions=conditions, paired=paired, names=patterns)
