@@ -1,4 +1,4 @@
-"""The files that give a batch script `srun`, `scontrol` and `module`.
+"""The files that give a batch script the commands of its system, and `module`.
 
 A node writes them into the folder that jobs see, read-only, as /run/xos/app. `xos batch path` writes them into the user's home, for
 jobs on nodes of an earlier version. They must never lie in /tmp: a job that `--files` confines shares that with the user's other jobs.
@@ -53,6 +53,7 @@ echo "module: ignored: $* (node $XOS_NODE has neither Environment Modules nor Lm
 """
 _BASH_ENV: Final = f"""\
 case :$PATH: in *:"${{XOS_BATCH_PATH-}}":*) ;; *) PATH=${{XOS_BATCH_PATH:+$XOS_BATCH_PATH:}}$PATH ;; esac
+case :$PATH: in *:"${{XOS_BATCH_QSUB-}}":*) ;; *) PATH=${{XOS_BATCH_QSUB:+$XOS_BATCH_QSUB:}}$PATH ;; esac
 declare -F module >/dev/null || module() {{
   local - init; set +eu
   for init in {_INITS}; do
@@ -75,6 +76,15 @@ declare -F ml >/dev/null || ml() {{
 """Read by every bash of the job. It also restores the PATH that /etc/profile resets for `#!/bin/bash -l`."""
 
 SLURM_COMMANDS: Final = ("sbatch", "salloc", "srun", "scancel", "squeue", "sacct", "sinfo", "scontrol", "sacctmgr", "sshare")
+_OF_QUEUES: Final = ("qsub", "qstat", "qdel", "qhold", "qrls")
+SYSTEMS: Final = {"slurm": SLURM_COMMANDS, "pbs": (*_OF_QUEUES, "pbsnodes"), "sge": _OF_QUEUES}
+IN_JOBS: Final = "/run/xos/app/batch"
+"""Has a folder with the commands of each system."""
+_OF_JOBS: Final = {
+    f"{system}/{name}": f'#!/bin/sh\ncommand -v xos >/dev/null || PATH=$PATH:/run/xos/app/bin\nexec xos batch {system} {name} "$@"\n'
+    for system, names in SYSTEMS.items()
+    for name in names
+}
 _OF_SESSIONS: Final = {f"login/{name}": f'#!/bin/sh\nexec xos batch slurm {name} "$@"\n' for name in SLURM_COMMANDS}
 _SCRIPTS: Final = {"bash_env": _BASH_ENV, "bin/module": _MODULE, "bin/ml": _MODULE, "slurm/srun": IN_JOB, "slurm/scontrol": IN_JOB}
 
@@ -83,7 +93,7 @@ def provide(folder: Path) -> None:
     """Make sure that a folder has all the files. Raises OSError."""
     for name in MODULES:
         write(folder / "xtreemos" / name, (modules() / "xtreemos" / name).read_bytes(), 0o644)
-    for name, text in (_SCRIPTS | _OF_SESSIONS).items():
+    for name, text in (_OF_JOBS | _SCRIPTS | _OF_SESSIONS).items():
         write(folder / "batch" / name, text.encode(), 0o755)
 
 

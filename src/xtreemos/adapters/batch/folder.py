@@ -19,11 +19,7 @@ from xtreemos.foundation.tools import ToolMissing, native, remedy
 
 WAIT_S_MAX: Final = 600.0
 AGAIN_S: Final = 1.0
-SYSTEMS: Final = {
-    "slurm": batchfiles.SLURM_COMMANDS,
-    "pbs": ("qsub", "qstat", "qdel", "qhold", "qrls", "pbsnodes"),
-    "sge": ("qsub", "qstat", "qdel", "qhold", "qrls"),
-}
+SYSTEMS: Final = batchfiles.SYSTEMS
 
 
 def scripts(system: str) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """The door to each VO's topics on this node: one folder a VO, which its jobs see as `/run/xos/app`.
 
-In it are the door's socket and, for jobs that have nothing else of us, the Python clients of jobs, futures, topics, overlays, groups and temporary VOs.
+In it are the door's socket and, for jobs that have nothing else of us, the batch commands and the Python clients of jobs, futures, topics, overlays, groups and temporary VOs.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ CLIENT: Final = (
     "foundation/jobd/__init__.py", "foundation/jobd/reasons.py", "aem/__init__.py",
     "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
     "foundation/plantable.py", "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
+    "adapters/__init__.py", "adapters/drmaa.py", "aem/definition/prologue.py", "foundation/batchfiles.py", "foundation/documents.py", "foundation/stdout.py",
     *(
         str(path.relative_to(modules() / "xtreemos"))
-        for pattern in ("futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")
+        for pattern in ("adapters/batch/*.py", "futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")
         for path in sorted((modules() / "xtreemos").glob(pattern))
     ),
 )  # fmt: skip

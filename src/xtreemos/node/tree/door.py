@@ -20,6 +20,7 @@ from xtreemos.foundation.socketpaths import bind_path
 from xtreemos.foundation.tools import modules, native
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.jobs.topic_door import INNER_FOLDER
 
 SOCKET: Final = "ghost.sock"
 WAITING_MAX: Final = 1024
@@ -29,6 +30,15 @@ _NO_PYTHON: Final = f"""\
 echo "xos: this command needs the Python of XtreemOS, which jobs on node $XOS_NODE do not see; here are run, sub, ps, kill, wait, logs, top, nodes and whoami" >&2
 exit {EXIT_UNREACHABLE}
 """
+_BATCH: Final = f"""\
+if [ "$4" = batch ] && [ $# -gt 4 ]; then
+  shift 4
+  for python in /usr/bin/python3.1[1-9] /usr/bin/python3.[2-9][0-9] $(command -v python3); do
+    [ ! -x "$python" ] || exec "$python" -I -S {INNER_FOLDER}/xtreemos/adapters/batch/__main__.py "$@"
+  done
+fi
+"""
+"""The batch commands need only the standard library, and every node shows jobs a copy of them (`topic_door.CLIENT`)."""
 
 
 def python_script(shown: Iterable[str], python: str, needed: Iterable[Path]) -> str:
@@ -37,7 +47,7 @@ def python_script(shown: Iterable[str], python: str, needed: Iterable[Path]) -> 
     is_seen = all(any(path.is_relative_to(folder) for folder in folders) for path in (Path(python), *needed))
     start = f'exec {shlex.quote(python)} "$@"\n'
     in_session = f'[ "${{XOS_JOB:-none}}" = "$XOS_INTERACTIVE" ] && [ -x {shlex.quote(python)} ] && {start}'  # see `people.commands`
-    return "#!/bin/sh\n" + (start if is_seen else in_session + _NO_PYTHON)
+    return "#!/bin/sh\n" + (start if is_seen else in_session + _BATCH + _NO_PYTHON)
 
 
 def furnish(folder: Path, shown: Iterable[str]) -> None:
