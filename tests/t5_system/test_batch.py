@@ -216,3 +216,41 @@ id=$(sbatch --parsable -W -o out -t 0:30 --mem=100 --wrap 'echo $((SLURM_JOB_END
 xos sub --again $id --time 1h --memory 200M >/dev/null; xos wait $id; cat out; sacct -nPX -j $id -o Timelimit,ReqMem""",
     )
     assert lines == ["3600 200", "01:00:00|200M"]
+
+
+def test_a_job_of_a_batch_job_has_its_own_limits_and_outlives_its_submitter(batch):
+    lines = batch(
+        "slurm",
+        r"""
+cat > driver.sh <<'E'
+#!/bin/bash -l
+#SBATCH -c 1 --mem 100M -t 1 -o driver.out
+sbatch -W --mem 500M -t 5:00:00 -o step.out --wrap 'python3 -c "x = bytearray(200 << 20); print(len(x) >> 20)"'
+sacct -n -X -P -o State,Timelimit --name wrap
+sbatch --parsable -d afterany:$SLURM_JOB_ID -o next.out --wrap 'echo next' > next.tmp && mv next.tmp next && sleep 60
+E
+id=$(sbatch --parsable --export=NONE driver.sh)
+until [ -e next ] || [ -z "$(squeue -h -j $id)" ]; do sleep 0.5; done
+squeue -h -j $(cat next) -o %r
+scancel $id; xos wait $(cat next); cat step.out next.out; grep COMPLETED driver.out || cat driver.out""",
+    )
+    assert lines == ["Dependency", "200", "next", "COMPLETED|05:00:00"]
+
+
+@pytest.mark.parametrize(("system", "links"), [("pbs", 10), ("sge", 3)])
+def test_a_script_resubmits_itself_beyond_the_depth_of_a_tree(batch, system, links):
+    lines = batch(
+        system,
+        rf"""
+cat > link.sh <<'E'
+#!/bin/sh
+#PBS -l walltime=1:00 -V
+#$ -l h_rt=60
+cd ~/batch; echo ${{#PATH}} >> links
+if [ $(wc -l < links) -lt {links} ]; then qsub link.sh 2>> errors || touch ended; else touch ended; fi
+E
+qsub link.sh >/dev/null
+until [ -e ended ]; do sleep 0.2; done
+wc -l < links; sed 1d links | sort -u | wc -l; cat errors; rm -f ~/link.sh.[oe]*""",
+    )
+    assert lines == [str(links), "1"]

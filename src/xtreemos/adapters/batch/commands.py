@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from xtreemos.adapters.batch import (
+    chains,
     folder,
     gridengine,
     hostlists,
@@ -173,10 +174,11 @@ def _submit(call: Call, order: Order, receipt: Callable[[int], str]) -> int:
     if order.test_only:
         call.say(*() if order.quiet else order.notes)
         return _test(call, order)
+    order = chains.linked(order, os.environ)
     try:
         jobs = call.jobs.submit_jobs(order.wanted, warn=call.say)
     except XosError as error:
-        if (plain := mail.dropped(order, error)) is None:
+        if (plain := chains.as_child(order, error) or mail.dropped(order, error)) is None:
             raise
         order, jobs = plain, call.jobs.submit_jobs(plain.wanted, warn=call.say)
     if not order.quiet:  # after the grid's warnings, which matter more
