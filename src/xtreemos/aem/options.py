@@ -43,6 +43,7 @@ _ABBREVIATIONS = {
         "--count": "--co",
         "--env": "--e",
         "--files": "--f",
+        "--image": "--i",
         "--no-stdin": "--no-",
         "--node": "--n",
         "--notify": "--not",

@@ -274,6 +274,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         for name in _NESTED:
             if name in row:
                 row[name] = msgspec.to_builtins(row[name])
+        if row.get("ancestors"):  # scripts may unpack the three values of earlier releases
+            row["ancestors"] = [one if one[3] else one[:3] for one in row["ancestors"]]
         return row
 
     def hindrance(self, cannot_move: str) -> str:

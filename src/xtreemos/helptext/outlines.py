@@ -64,7 +64,7 @@ OUTLINES: Final = {
         (
             _JOB_RESOURCES,
             Section("Placement", "--on --node --why", "--reservation --within"),
-            Section("Arrays and parallel jobs", "--count --nodes", f"--at-once {_PARALLEL}"),
+            Section("Arrays and parallel jobs", "--count --nodes", f"--at-once {_PARALLEL} --independent"),
             _SOFTWARE,
             Section("Order and output", "--after --output --label", "--begin --hold --priority --later --notify --no-stdin"),
             Section("Failures", "--retry --checkpoint-every", f"--again {_RECOVERY} --requeue-signal"),
@@ -183,7 +183,7 @@ OUTLINES: Final = {
             Section("Applications", "form applications approve reject"),
             Section("Other ways to log in", "provider trust robot"),
             Section("Nodes", "node personal moved oldest-release"),
-            Section("Rules and limits", "policy quota budget cap share half-life preempt isolate audit"),
+            Section("Rules and limits", "policy quota budget cap share half-life chain-lifetime preempt isolate audit"),
             Section("Defaults of jobs", "defaults image checkpoint-every lost-after catalogue"),
             Section("The VO itself", "create temporary mail portal backup recover renew rescue dissolve"),
         )
