@@ -122,7 +122,7 @@ def asking(job=ARRAY, **fields):
 def test_the_script_the_listing_and_the_file_names_agree_on_each_task(shell, tmp_path):
     env = {name: Word(f"${name}") for name in ("_job", "_raw")}
     echo = ["sh", "-c", f"echo $_job $_raw ${NUMBER_VARIABLE}"]
-    wanted = Wanted(echo, kind="slurm", tasks="1-5:2", env=env, stdout=Word('"$_job"-"$_raw"'))
+    wanted = Wanted(echo, kind="drmaa", tasks="1-5:2", env=env, stdout=Word('"$_job"-"$_raw"'))
     text = script(wanted).encode()
     spec = asyncio.run(numbered(asking(argv=wanted.label.words(), input=Input(data=text), count=3, cwd=str(tmp_path)), FROM_5000))
     assert legacy.command_of(spec).argv == echo

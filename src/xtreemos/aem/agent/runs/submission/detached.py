@@ -70,6 +70,9 @@ class _Unfiltered:
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         return await Detached.statuses_of(self.detached, jobs)
 
+    async def with_number(self, number: int) -> list[JobStatus]:
+        return await self.detached.with_number(number)
+
 
 class Detached:
     """One session's line to the manager of detached jobs."""
