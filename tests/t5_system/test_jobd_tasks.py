@@ -227,3 +227,30 @@ def test_tasks_of_a_dead_jobd_are_known_to_the_next_until_they_are_forgotten():
         client.call("forget", {"jobs": ["past2.1"]})
         assert rows(client) == {}
         client.close()
+
+
+WORKER = (
+    "python3 -c 'import time; b = bytearray(60 << 20)\nwhile time.process_time() < .3: pass\nprint(flush=True); time.sleep(%s)'"
+)
+
+
+def test_the_figures_of_a_killed_task_are_those_of_all_its_processes(kit, client):
+    array = open_array(kit, client, f"{WORKER % 300} & {WORKER % 300} & {WORKER % 2}; echo sampled; wait")
+    start_tasks(kit, client, array, "three.1")
+    until(lambda: output(kit, "three.1").count("\n") == 4)
+    client.call("signal", {"job": "three.1", "signal": 9})
+    [end] = ends(client, "three.1")
+    assert (0.9 <= end["user_s"] + end["system_s"] < 3, 125 << 20 < end["rss_bytes_max"] < 230 << 20) == (True, True), end
+    close_array(kit, client, array)
+
+
+def test_the_figures_of_a_job_are_those_of_all_its_processes_without_the_page_cache(kit):
+    unwaited = f"({WORKER % 300} &)"
+    script = f"head -c 300M /dev/zero >cached; {unwaited} | head -1; {WORKER % 2}; rm cached; kill -KILL -1 $$"
+    end = kit.run_job(["/bin/sh", "-c", script]).exit
+    assert (end["user_s"] + end["system_s"] >= 0.6, 120 << 20 < end["rss_bytes_max"] < 200 << 20) == (True, True), end
+
+
+def test_a_job_that_is_killed_at_its_memory_limit_reports_that_limit(kit):
+    end = kit.run_job(["/bin/sh", "-c", f"{WORKER % 2} & {WORKER % 2}; wait"], cgroup={"memory_bytes": 100 << 20}).exit
+    assert (end["reason"], 100 << 20 <= end["rss_bytes_max"] < 110 << 20) == ("memory limit", True), end

@@ -119,6 +119,15 @@ def _table(text: str) -> dict[str, int]:
     return dict(zip(words[::2], map(int, words[1::2]), strict=True))
 
 
+def _table_unless_gone(path: str) -> dict[str, int]:
+    try:
+        return _table(_read(path))
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENODEV):
+            return {}
+        raise
+
+
 class Cgroups:
     """The control groups that this process can see, and our part of them."""
 
@@ -349,17 +358,22 @@ class Cgroups:
 
     def stats(self, group: Group) -> Stats:
         """Read what the job uses; a job that is gone uses nothing more (zeros)."""
-        try:
-            cpu = _table(_read(f"{group.v2}/cpu.stat"))
-            pids = len(self.pids(group))
-            memory = group.folder("memory")
-            stat = _table(_read(f"{memory}/memory.stat")) if memory else {}
-            memory_bytes = _held_bytes(stat) if memory else _resident_bytes(self.pids(group))
-        except OSError as error:
-            if error.errno in (errno.ENOENT, errno.ENODEV):
-                return Stats(0.0, 0.0, 0.0, 0, 0)
-            raise
+        if not (cpu := _table_unless_gone(f"{group.v2}/cpu.stat")):
+            return Stats(0.0, 0.0, 0.0, 0, 0)
+        pids, memory_bytes = len(self.pids(group)), self.held_bytes(group)
         return Stats(cpu["usage_usec"] / 1e6, cpu["user_usec"] / 1e6, cpu["system_usec"] / 1e6, memory_bytes, pids)
+
+    def cpu_times_s(self, group: Group) -> tuple[float, float]:
+        """Return the user and system time of all processes that have been in a group; zeros if it is gone."""
+        cpu = _table_unless_gone(f"{group.v2}/cpu.stat")
+        return cpu.get("user_usec", 0) / 1e6, cpu.get("system_usec", 0) / 1e6
+
+    def held_bytes(self, group: Group) -> int:
+        """Return the memory that a group's processes hold together, without the page cache; 0 if it is gone."""
+        if (memory := group.folder("memory")) is None:
+            return resident_bytes(self.pids(group))
+        stat = _table_unless_gone(f"{memory}/memory.stat")
+        return _held_bytes(stat) if stat else 0
 
     def oom_kills(self, group: Group) -> int:
         """How many processes the kernel killed for lack of memory, whichever limit was reached."""
@@ -460,15 +474,20 @@ def _held_bytes(stat: dict[str, int]) -> int:
     return stat[anonymous] + max(stat[shared], stat[mapped])
 
 
-def _resident_bytes(pids: list[int]) -> int:
-    """Sum of resident sets, where no memory controller counts for this job. Shared pages count once per process."""
-    total = 0
+def resident_bytes(pids: list[int]) -> int:
+    """Return the memory of processes for which no memory controller counts. It never waits for a process.
+
+    They mostly map the same files and shared memory, so the largest such part stands for all. Pages that a fork shares with its
+    parent count for both.
+    """
+    anonymous = mapped = 0
     for pid in pids:
         try:
-            total += int(_read(Path(f"/proc/{pid}/statm")).split()[1])
+            resident, shared = map(int, _read(f"/proc/{pid}/statm").split()[1:3])
         except (FileNotFoundError, ProcessLookupError):
             continue
-    return total * os.sysconf("SC_PAGESIZE")
+        anonymous, mapped = anonymous + resident - shared, max(mapped, shared)
+    return (anonymous + mapped) * os.sysconf("SC_PAGESIZE")
 
 
 def make_private_view(v1_dir: Path) -> None:

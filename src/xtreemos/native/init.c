@@ -10,10 +10,11 @@
  * FIFO, which is opened for each line, so that no descriptor reaches out of the container while CRIU dumps it:
  *
  *   started | noexec ERRNO | nofolder ERRNO | noinput ERRNO | stopped SIGNAL | continued | exit CODE USER_US SYSTEM_US RSS_KIB | signal SIGNAL CORE USER_US SYSTEM_US RSS_KIB
- *   | left COUNT NAME... | ended COUNT NAME... | unwell
+ *   | left COUNT NAME... | ended COUNT NAME... | unwell | used USER_US SYSTEM_US RSS_KIB
  *
  * A start that waits for a file server is told as "started" after SLOW_START_MS, so that the job can be signalled; a failure may follow.
  * After a timeout of its working folder it tries again, except with --file-timeouts.
+ * "used" comes last, if init has reaped more than the program: the CPU time of all of them, and the largest resident set of one.
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
@@ -445,6 +446,27 @@ static void tell_end(const struct options *o, const siginfo_t *end, const struct
     else tell(o, "signal %d %d %ld %ld %ld\n", end->si_status, end->si_code == CLD_DUMPED, user, sys, u->ru_maxrss);
 }
 
+static struct reaped { long count, user_us, system_us, rss_kib; } reaped;
+
+/* As waitpid, and add what the child has used to `reaped`. The kernel's own sum cannot be reset for the next job of a spare sandbox. */
+static pid_t reap(pid_t which, int *status, int flags)
+{
+    struct rusage u;
+    pid_t pid = wait4(which, status, flags, &u);
+    if (pid <= 0) return pid;
+    reaped.count++;
+    reaped.user_us += micros(u.ru_utime);
+    reaped.system_us += micros(u.ru_stime);
+    if (u.ru_maxrss > reaped.rss_kib) reaped.rss_kib = u.ru_maxrss;
+    return pid;
+}
+
+static void tell_used(const struct options *o)
+{
+    if (reaped.count > 1) tell(o, "used %ld %ld %ld\n", reaped.user_us, reaped.system_us, reaped.rss_kib);
+    reaped = (struct reaped){0};
+}
+
 /* Take the news that a child has stopped or continued, if there is any, and tell that of the job. */
 static void take_stop(const struct options *o, pid_t pid, pid_t job)
 {
@@ -470,7 +492,7 @@ static int watch_job(const struct options *o, pid_t job)
         pid_t pid = seen.si_pid;
         if (seen.si_code == CLD_EXITED || seen.si_code == CLD_KILLED || seen.si_code == CLD_DUMPED) {
             if (pid == job) tell_end(o, &seen, &usage);
-            waitpid(pid, &status, 0);
+            reap(pid, &status, 0);
             if (pid == job) return status;
             continue;
         }
@@ -542,7 +564,7 @@ static void signal_below(pid_t pid, int sig)
 static int reap_ended(void)
 {
     pid_t pid;
-    while ((pid = waitpid(-1, NULL, WNOHANG)) > 0) continue;
+    while ((pid = reap(-1, NULL, WNOHANG)) > 0) continue;
     return !(pid < 0 && errno == ECHILD);
 }
 
@@ -808,6 +830,7 @@ static int keep_job(struct options *o)
     if (doctor) kill(doctor, SIGKILL);
     end_the_rest(o, &child, status);
     if (o->linger && !o->beside) wait_for_guests(o);
+    tell_used(o);
     remove_own_folder(o);
     return WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
 }
@@ -834,6 +857,7 @@ static void keep_task(struct options *o, char *words, size_t size, int *streams)
     close(streams[0]);
     close(streams[1]);
     end_the_rest(o, &child, watch_job(o, job));
+    tell_used(o);
     remove_own_folder(o);
     _exit(0);
 }

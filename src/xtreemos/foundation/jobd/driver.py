@@ -44,6 +44,7 @@ from xtreemos.foundation.jobd.model import (
     checked,
 )
 from xtreemos.foundation.jobd.reach import Reach
+from xtreemos.foundation.jobd.sampler import Sampler
 from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.store import FormerJob, end_groups, recover, remove_spares
 from xtreemos.foundation.jobd.task import Task, Tasks
@@ -96,6 +97,7 @@ class Jobd:
         self._connections: set[Connection] = set()
         self.watches: set[Watch] = set()
         self._jobs: dict[str, Job | Task | FormerJob] = {}
+        self._sampler = Sampler(self._loop)
         self._carrier = Carrier(self._loop, runtime.init.with_name("node-carrier"))
         self._links: dict[int, Link] = {}
         self._spares: dict[str, Spare] = {}
@@ -195,7 +197,9 @@ class Jobd:
             if error is not None:
                 del self._jobs[request.job]
                 connection.send_error(frame.channel, error)
-            elif params.get("attach") is not True:
+                return
+            self._sampler.add(job)
+            if params.get("attach") is not True:
                 connection.send(Kind.RESULT, frame.channel, {"pid": job.pid})
             elif connection.open:
                 connection.send(Kind.EVENT, frame.channel, {"type": "started", "pid": job.pid})
@@ -249,6 +253,8 @@ class Jobd:
         def done(error: XosError | None) -> None:
             if error is not None:
                 del self._jobs[name]
+            else:
+                self._sampler.add(task)
             answer(name, error)
 
         task.start(done, limit_hits)

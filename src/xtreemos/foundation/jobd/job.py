@@ -83,6 +83,7 @@ from xtreemos.foundation.jobd.model import (
     Stdio,
     SuspendedFor,
     TakenOver,
+    Used,
     parse_init_line,
     window_size,
 )
@@ -352,6 +353,7 @@ class Job:
     def begin_saving(self, call_off: Callable[[], None]) -> None:
         """From now on until `go_on` or `leave`, whatever would change the job calls `call_off` instead."""
         self._call_off = call_off
+        self.sample()
         self._apply(Frozen())
 
     def is_ending(self) -> bool:
@@ -366,10 +368,10 @@ class Job:
         self._on_fifo(READ)
         for reader in self._spools.values():
             reader.take_all()
-        used = self._cgroups.stats(self.group)
+        used = self._used_here()
         return msgspec.structs.replace(
             self._carried.hold() if self._carried else Saved(),
-            past=self.machine.past(time.time(), used.user_s - self._used_before_s[0], used.system_s - self._used_before_s[1]),
+            past=self.machine.past(time.time(), used.user_s, used.system_s),
             pipes=self._pipes,
             signals=self._signals,
             program=pid_inside(self._program()),
@@ -396,7 +398,7 @@ class Job:
         self._let_go_of_streams()
         self._cgroups.kill(self.group)
         if is_early and not self.request.spare:
-            self._apply(ContainerEnded(signals.SIGKILL, self._cgroups.oom_kills(self.group)))
+            self._apply(ContainerEnded(signals.SIGKILL, self._cgroups.oom_kills(self.group), used=self._used_here()))
 
     # --- suspension --------------------------------------------------------------------------------------------------------
 
@@ -498,7 +500,18 @@ class Job:
         is_node_full = kills > 0 and not self._cgroups.has_reached_memory_limit(self.group)
         self._loop.call_later(0, self._bury)  # whoever waits for the end hears of it first
         consumed = self._carried.read_by_job() if self._carried else None
-        self._apply(ContainerEnded(status, kills, consumed, is_node_full, self._cgroups.reached_threads_max(self.group)))
+        if kills and not is_node_full:  # the last sample was taken before it got there
+            self.machine.note_memory(self.request.limits.memory_bytes or 0)
+        threads_max = self._cgroups.reached_threads_max(self.group)
+        self._apply(ContainerEnded(status, kills, consumed, is_node_full, threads_max, self._used_here()))
+
+    def _used_here(self) -> Used:
+        user_s, system_s = self._cgroups.cpu_times_s(self.group)
+        return Used(max(0.0, user_s - self._used_before_s[0]), max(0.0, system_s - self._used_before_s[1]))
+
+    def sample(self) -> None:
+        """Note the memory that its processes hold now."""
+        self.machine.note_memory(self._cgroups.held_bytes(self.group))
 
     def _bury(self) -> None:
         if self._fifo >= 0:

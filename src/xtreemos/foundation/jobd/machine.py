@@ -40,6 +40,7 @@ from xtreemos.foundation.jobd.model import (
     State,
     SuspendedFor,
     Suspension,
+    Used,
 )
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.reasons import (
@@ -65,6 +66,7 @@ ENDING = frozenset({SIGINT, SIGQUIT, SIGTERM})
 CLEAN_UP_S = 60.0
 """A program that still runs so long after one of these signals, or after the loss of a process, has survived it."""
 STOPPING = frozenset({SIGSTOP, 20, 21, 22})
+NOTHING_USED = Used()
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ class ContainerEnded:
     """The kills were for the memory of the node, not for the job's own limit."""
     threads_max: int = 0
     """See `ExitRecord`."""
+    used: Used = NOTHING_USED
+    """What its control group has counted on this node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +195,7 @@ Event = (
     | Signalled
     | ReprieveOver
     | Restored
+    | Used
     | Frozen
     | Thawed
     | Moved
@@ -300,6 +305,8 @@ class JobMachine:
         """Since this time, each `note_oom_kills` has found new ones."""
         self._lost: str | None = None
         self._past = Past()
+        self._used = NOTHING_USED
+        """By the samples and by init's sum, which a checkpoint carries along. So the past is never added to it."""
         self._put_off: list[Event] | None = None
         """While it is being saved: what waits for the end of that."""
         self._moved: dict[str, Any] | None = None
@@ -351,10 +358,20 @@ class JobMachine:
         is_hit = any(at_s is not None and abs(now_s - at_s) < CLEAN_UP_S for at_s in (self._told_to_end_s, self._losing_since_s))
         return has_failed or self._unwell or is_hit
 
+    @property
+    def is_to_be_sampled(self) -> bool:
+        """Whether the memory in its group is the job's own, and not also that of a save or a restore."""
+        return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None
+
+    def note_memory(self, memory_bytes: int) -> None:
+        """Take a sample of what all its processes hold together."""
+        self._used = self._used.or_more(Used(rss_bytes_max=memory_bytes))
+
     def past(self, now_s: float, user_s: float, system_s: float) -> Past:
         """Return all that it has behind it, if it has used so much of the processors here."""
-        used = self._past.user_s + user_s, self._past.system_s + system_s
-        return Past(self._ran_s(now_s), *used, self.stop_signal, self._said, self.left, self.suspension.total_s(now_s))
+        used = Used(user_s, system_s, self._used.rss_bytes_max).after(self._past)
+        ran_s, suspended_s = self._ran_s(now_s), self.suspension.total_s(now_s)
+        return Past(ran_s, used.user_s, used.system_s, self.stop_signal, self._said, self.left, suspended_s, used.rss_bytes_max)
 
     def _ran_s(self, now_s: float) -> float:
         return now_s - self.started_at - self.suspension.here_s(now_s)
@@ -535,10 +552,16 @@ class JobMachine:
         was_still, self._is_killed = self.stands_still, True
         return (SignalTree(SIGKILL), *(self._set_freezer() if was_still else ()))
 
+    def _on_used(self, event: Used, _now_s: float) -> Effects:
+        self._used = self._used.or_more(event)
+        return ()
+
     def _on_ended(self, event: ContainerEnded, now_s: float) -> Effects:
         said = self._said or _from_status(event.status)
-        if said is not self._past.ended and (self._past.user_s or self._past.system_s):  # the kernel counts from the restore on
-            said = replace(said, user_s=said.user_s + self._past.user_s, system_s=said.system_s + self._past.system_s)
+        of_program = Used(said.user_s, said.system_s, said.rss_bytes_max)
+        if said is not self._past.ended:  # the kernel counts from the restore on
+            of_program = of_program.after(self._past)
+        used = of_program.or_more(event.used.after(self._past)).or_more(self._used)
         if self._moved is not None:
             said = replace(said, code=None, signal=None)
         self.state, self._put_off = State.EXITED, None
@@ -547,9 +570,9 @@ class JobMachine:
             code=said.code,
             signal=said.signal,
             core=said.core,
-            user_s=said.user_s,
-            system_s=said.system_s,
-            rss_bytes_max=said.rss_bytes_max,
+            user_s=used.user_s,
+            system_s=used.system_s,
+            rss_bytes_max=used.rss_bytes_max,
             started_at=self.started_at,
             ended_at=now_s,
             reason=self._reason(event),
@@ -608,6 +631,8 @@ class JobMachine:
         (State.STOPPED, SaidUnwell): _on_unwell,
         (State.RUNNING, SaidEnded): _on_said_ended,
         (State.STOPPED, SaidEnded): _on_said_ended,
+        (State.RUNNING, Used): _on_used,
+        (State.STOPPED, Used): _on_used,
         (State.RUNNING, SaidLeft): _on_left,
         (State.STOPPED, SaidLeft): _on_left,
         (State.RUNNING, Ordered): _on_ordered,

@@ -129,7 +129,7 @@ class State(StrEnum):
 class ExitRecord:
     """How a job ended. Exactly one of `code` and `signal` is set, or neither when nobody could see (`reason` says why).
 
-    CPU times are those of the main process and of the children it waited for, as `time` counts them; times are Unix seconds.
+    The CPU times and `rss_bytes_max` are the job's `Used`, with that before its checkpoint; times are Unix seconds.
     `stdin_consumed`: bytes of standard input that were taken out of the pipe; None with a terminal, or if it is not known.
     `moved`: where it goes on, as the caller of `hold` said it. `errno`: why its working folder or its input was out of reach.
     `threads_max`: its limit of threads and processes, if it has reached that limit.
@@ -402,6 +402,24 @@ class SaidEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class Used:
+    """The CPU time and the peak memory of all processes of a job, as far as one source knows them. Each is a lower bound."""
+
+    user_s: float = 0.0
+    system_s: float = 0.0
+    rss_bytes_max: int = 0
+
+    def or_more(self, other: Used) -> Used:
+        """Return the better bounds of two sources."""
+        busier = other if other.user_s + other.system_s > self.user_s + self.system_s else self
+        return Used(busier.user_s, busier.system_s, max(self.rss_bytes_max, other.rss_bytes_max))
+
+    def after(self, past: Past) -> Used:
+        """Return this use since a restore, together with that before the checkpoint."""
+        return Used(past.user_s + self.user_s, past.system_s + self.system_s, max(past.rss_bytes_max, self.rss_bytes_max))
+
+
+@dataclass(frozen=True, slots=True)
 class SaidLeft:
     """The program has ended, and these processes that it left keep the job going; or, `ended`, do not and are being ended.
 
@@ -413,7 +431,7 @@ class SaidLeft:
     ended: bool
 
 
-InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidUnwell | SaidEnded | SaidLeft
+InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidUnwell | SaidEnded | SaidLeft | Used
 
 
 SAVED_BYTES_MAX = 16 << 20
@@ -432,6 +450,7 @@ class Past(msgspec.Struct, frozen=True):
     ended: SaidEnded | None = None
     left: tuple[str, ...] = ()
     suspended_s: _Seconds = 0.0
+    rss_bytes_max: _Count = 0
 
 
 class SuspendedFor(StrEnum):
@@ -514,6 +533,8 @@ def parse_init_line(line: bytes) -> InitLine | None:
             return SaidContinued()
         case "unwell", []:
             return SaidUnwell()
+        case "used", [user, system, rss]:
+            return Used(user / 1e6, system / 1e6, rss * 1024)
         case "noexec", [errno]:
             return SaidNoExec(errno)
         case "nofolder", [errno]:

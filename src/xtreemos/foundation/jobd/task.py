@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.errors import XosError
-from xtreemos.foundation.cgroups import Cgroups, Group
+from xtreemos.foundation.cgroups import Cgroups, Group, resident_bytes
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.machine import (
     Announce,
@@ -153,6 +153,7 @@ class Tasks:
         self.name = name
         self.loop = loop
         self.pids = pids
+        self.held_bytes = partial(cgroups.held_bytes, group)
         self.oom_kills = partial(cgroups.oom_kills, group)
         self.limit_hits = lambda: (cgroups.oom_kills(group), cgroups.thread_refusals(group))
         self.reached_threads_max = partial(cgroups.reached_threads_max, group)
@@ -318,6 +319,11 @@ class Task:
             self._has_failed = said.code != 0
         if not isinstance(said, SaidStarted):
             self._apply(said)
+
+    def sample(self) -> None:
+        """Note the memory that its processes hold now. The container's control group counts for all tasks together."""
+        if self.keeper:
+            self.machine.note_memory(min(resident_bytes(pids_below(self.keeper)), self._tasks.held_bytes()))
 
     @property
     def ended(self) -> bool:

@@ -69,6 +69,10 @@ class ProcessTrees(Cgroups):
         used = usage_below(init)
         return Stats(used.cpu_s, used.cpu_s, 0.0, used.memory_bytes, used.pids + 1)
 
+    def cpu_times_s(self, group: Group) -> tuple[float, float]:  # noqa: ARG002
+        """Return zeros: nothing outlasts the processes, and init reports their sum."""
+        return 0.0, 0.0
+
     def kill(self, group: Group) -> None:
         if init := self._init(group):
             each(lambda: self.pids(group), lambda pid: os.kill(pid, signal.SIGKILL), spared=init)

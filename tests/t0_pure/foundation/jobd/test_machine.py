@@ -94,6 +94,27 @@ def test_exit_is_persisted_before_it_is_announced_and_only_when_the_container_is
     assert machine.exit == model.ExitRecord(3, None, False, 0.5, 0.25, 4096, 2.0, 6.0, None)
 
 
+def test_the_exit_record_has_the_use_of_all_processes_also_across_a_checkpoint():
+    before = running()
+    for memory_bytes in (100, 300 << 20, 200):
+        before.note_memory(memory_bytes)
+    machine = m.JobMachine(None, 10.0)
+    machine.on(m.Restored(before.past(5.0, 40.0, 2.0)), 10.0)
+    machine.on(m.Started(), 10.0)
+    machine.on(ended(None, 15), 20.0)
+    machine.on(model.parse_init_line(b"used 45000000 0 8"), 20.0)  # init's sum began before the checkpoint
+    machine.on(m.ContainerEnded(15, 0, used=model.Used(8.0, 1.0)), 21.0)
+    assert (machine.exit.user_s, machine.exit.system_s, machine.exit.rss_bytes_max) == (48.0, 3.0, 300 << 20)
+
+
+def test_without_a_control_group_the_sum_of_init_counts():
+    machine = running()
+    machine.on(ended(None, 15), 3.0)
+    machine.on(model.parse_init_line(b"used 7000000 1000000 2048"), 3.0)
+    machine.on(m.ContainerEnded(15, 0), 4.0)
+    assert (machine.exit.user_s, machine.exit.system_s, machine.exit.rss_bytes_max) == (7.0, 1.0, 2 << 20)
+
+
 def test_stop_and_continue_are_announced():
     machine = running()
     assert machine.on(model.SaidStopped(20), 3.0) == (m.Announce(),)

@@ -61,8 +61,8 @@ def run_of(record: Mapping[str, Any]) -> Run:
     """Return the use in a node's exit record, within bounds whatever the node has written."""
     wall_s = _figure(record, "ended_at") - _figure(record, "started_at")
     cpus = (_figure(record, "user_s") + _figure(record, "system_s")) / wall_s if wall_s >= CORES_FROM_S else 0.0
-    sampled, of_one_process = _figure(record, "anonymous_bytes_max"), _figure(record, "rss_bytes_max")
-    memory_bytes = sampled if sampled and wall_s >= SAMPLED_FROM_S else max(sampled, of_one_process)
+    sampled, with_mapped_files = _figure(record, "anonymous_bytes_max"), _figure(record, "rss_bytes_max")
+    memory_bytes = sampled if sampled and wall_s >= SAMPLED_FROM_S else max(sampled, with_mapped_files)
     return Run(round(min(cpus, CPUS_MAX), 2), int(min(memory_bytes, EXPECTED_BYTES_MAX)))
 
 
