@@ -107,7 +107,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=LIMIT_MAX)]
 
 
 class JobLimits(msgspec.Struct, frozen=True, gc=False):
-    """The limits of a live detached job, on each of its `nodes`. None: it has no such limit."""
+    """The limits of a detached job, on each of its `nodes`. None: it has no such limit."""
 
     wall_s: _Amount | None = None
     cpus: _Amount | None = None
@@ -413,7 +413,7 @@ def _known(names: tuple[str, ...], without: tuple[str, ...] = ()) -> tuple[str, 
 
 
 def usage_of(record: ExitRecord) -> tuple[float, int]:
-    """Return the CPU seconds of an ended attempt, and the most memory that one of its processes had."""
+    """Return the CPU seconds of an ended attempt, and its peak memory. Nodes before 0.5 report those of its main process."""
     return float(record.get("user_s") or 0) + float(record.get("system_s") or 0), int(record.get("rss_bytes_max") or 0)
 
 

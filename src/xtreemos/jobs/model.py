@@ -107,7 +107,7 @@ class Job:
     """It waits until its user releases it. Its state is WAITING."""
     priority: int = 0
     limits: Mapping[str, float] = field(default_factory=dict, hash=False)
-    """Of a live detached job, those that it has of `wall_s`, `nodes`, and `cpus`, `memory_bytes` and `gpus` on each node."""
+    """Of a detached job, those that it has of `wall_s`, `nodes`, and `cpus`, `memory_bytes` and `gpus` on each node."""
     numbers: range = range(0)
     """The short numbers of a batch job's submission, one for each task. Other jobs have none."""
 

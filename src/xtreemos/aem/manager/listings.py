@@ -181,7 +181,7 @@ class Listings:
             view.update(itertools.compress(zip(_RARE, rare, strict=True), rare))
         if job.always:
             view["always"] = True
-        if row.state is not State.ENDED and (limits := job.limits):
+        if limits := job.limits:
             view["limits"] = limits
         if row.state is State.QUEUED and (wait_s := self._scheduler.outlook.wait_s(job, self._now_s())) is not None:
             view["expected_start_at"] = self._now_at() + wait_s
