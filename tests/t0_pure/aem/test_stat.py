@@ -145,3 +145,10 @@ def test_a_listing_shows_the_failure_of_any_part_with_each_as_the_jobs(end):
     first = JobStatus(job="j1", part_of="j1", part=0, state="ended", exit={"code": 0, "other_parts": others})
     row = fold_parts([first, JobStatus(job="j2", part_of="j1", part=1, state="ended", exit=end)])[0]
     assert (row.job, row.exit) == ("j1", end)
+
+
+def test_the_page_compares_the_use_with_the_limits_of_all_parts():
+    limits = {"wall_s": 600, "cpus": 2, "memory_bytes": 512 << 20, "nodes": 2}
+    row = {"job": "j1", "state": "running", "started_at": 1.0, "cpu_s": 120.0, "memory_bytes": 256 << 20, "limits": limits}
+    lines = stat.page(JobStatus.from_wire(row), JobDetails(Trail()), 61.0).splitlines()
+    assert "asked    10 min (10% used), 4 cores (50% used), 1.0G (25% used at the peak)" in lines

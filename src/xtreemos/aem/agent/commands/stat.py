@@ -13,7 +13,7 @@ from xtreemos.aem import options, verdict
 from xtreemos.aem.agent.commands.listings import size_text, with_parts
 from xtreemos.aem.agent.runs.control.details import why_there
 from xtreemos.aem.manager.model import NoManager
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import JobLimits, JobStatus
 from xtreemos.aem.trail import Point, Trail
 from xtreemos.foundation.clocks import moment, span
 
@@ -112,6 +112,7 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
     lines += [f"before   on {one.node}: {one.what}" for one in reversed(status.before)]
     if took_s is not None:
         lines.append(f"used     {span(took_s)}, {status.cpu_s:.2f} s of CPU, {size_text(status.memory_bytes)}")
+        lines += _against_request(status, took_s, trail)
     lines += [f"notice   {moment(one.at)}: {verdict.plain(one.text)}" for one in details.notices[-EVENTS_SHOWN:]]
     lines += [f"figures  not known: {details.unknown}"] if details.unknown else []
     if trail.points and not status.parts:  # the driver's own processes are not the user's
@@ -125,6 +126,19 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
     if details.stderr and (status.has_failed or status.restarts):
         lines += ["", "end of standard error:", *(f"  {one}" for one in details.stderr.splitlines()[-STDERR_LINES:])]
     return "".join(f"{verdict.plain(one).rstrip()}\n" for one in lines)
+
+
+def _against_request(status: JobStatus, took_s: float, trail: Trail) -> list[str]:
+    """Return the line that compares a job's use with its limits, if it has any."""
+    limits, shares = status.limits or JobLimits(), []
+    if limits.wall_s:
+        shares.append(f"{span(limits.wall_s)} ({max(0.0, took_s - status.paused_s) / limits.wall_s:.0%} used)")
+    if cores := (limits.cpus or 0) * limits.nodes:
+        shares.append(f"{cores:g} core{'s' * (cores != 1)} ({status.cpu_s / max(0.01, took_s) / cores:.0%} used)")
+    if memory_bytes := (limits.memory_bytes or 0) * limits.nodes:
+        peak_bytes = max([status.memory_bytes, *(point.memory_bytes for point in trail.points)])
+        shares.append(f"{size_text(memory_bytes)} ({peak_bytes / memory_bytes:.0%} used at the peak)")
+    return [f"asked    {', '.join(shares)}"] if shares else []
 
 
 def _usage(trail: Trail, began_at: float) -> list[str]:
