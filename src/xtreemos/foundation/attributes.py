@@ -30,7 +30,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "wide_parallel": "switch", "release": "word", "troubles": "words",
     "site": "word", "owner": "word", "labels": "words", "cluster": "word", "drained": "switch",
 }  # fmt: skip
-OWN_PREFIX: Final = "attr."
+OWN_PREFIX: Final = query.OWN_PREFIX
 """The attributes that members set by `xos attr` are named `attr.USER.NAME`."""
 BARE_BYTES_MIN: Final = 1 << 20
 """Nobody asks for fewer bytes than this: a number below it lacks its unit."""

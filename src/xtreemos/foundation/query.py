@@ -2,6 +2,7 @@
 
 The node evaluates the query about itself; the asker checks the answer again, see `attested`. A list attribute (tags,
 runtimes) matches if one of its elements does. An attribute that a node does not have matches nothing but `!=`.
+Text is ordered as versions are. A member's attribute has no declared type: it is a number if it and the query's value both spell one.
 
     query   = or ; or = and {"or" and} ; and = not {"and" not} ; not = "not" not | "(" or ")" | test
     test    = NAME [OP VALUE] ; OP = >= <= > < == = != ; VALUE = number with K M G T (binary), word or 'quoted text'
@@ -23,6 +24,8 @@ from xtreemos.names import login_node_of
 QUERY_CHARS_MAX = 4096
 DEPTH_MAX = 50
 _CACHED_CHARS_MAX = 255
+OWN_PREFIX = "attr."
+"""Of the attributes that members set."""
 
 Scalar = int | float | str | bool
 Facts = Mapping[str, Scalar | list[str]]
@@ -36,6 +39,7 @@ class BadQuery(UsageError):
 
 _TOKEN = re.compile(r"\s*(?:(>=|<=|==|!=|>|<|=|\(|\))|'([^']*)'|\"([^\"]*)\"|([A-Za-z0-9_.:/+-]+))")
 _NUMBER = re.compile(r"(\d+(?:\.\d+)?)([KMGT]?)(?:i?B)?", re.IGNORECASE)
+_QUANTITY = re.compile(r"([-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:e[-+]?[0-9]{1,3})?)([KMGT]?)(?:i?B)?", re.IGNORECASE | re.ASCII)
 _SUFFIX = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 _OPS: dict[str, Callable[[Any, Any], bool]] = {
     ">=": operator.ge,
@@ -64,6 +68,16 @@ def number(text: str) -> float | int | None:
     return int(value) if value == int(value) else value
 
 
+@functools.lru_cache(2048)
+def quantity(text: str) -> float | int | None:
+    """Like `number`, but also with a sign or an exponent, as programs print numbers. Whole numbers stay exact."""
+    found = _QUANTITY.fullmatch(text)
+    if not found or math.isinf(float(found[1]) * _SUFFIX[found[2].upper()]):
+        return None
+    is_whole = found[1].lstrip("+-").isdigit()
+    return (int(found[1]) if is_whole else float(found[1])) * _SUFFIX[found[2].upper()]
+
+
 @dataclass(frozen=True, slots=True)
 class Test:
     """One comparison."""
@@ -82,6 +96,9 @@ class Test:
         if isinstance(have, list):
             found = any(_compare(item, "==" if self.op == "!=" else self.op, self.value) for item in have)
             return not found if self.op == "!=" else found
+        if self.name.startswith(OWN_PREFIX) and self.op != "truthy":
+            mine = quantity(text := str(have))
+            have = text if mine is None or quantity(self.value) is None else mine
         return _compare(have, self.op, self.value)
 
 
@@ -119,8 +136,8 @@ def _compare(have: Scalar, op: str, text: str) -> bool:
     if isinstance(have, bool):
         return _OPS[op](have, text.lower() in ("1", "true", "yes"))
     if isinstance(have, (int, float)):
-        wanted = number(text.removeprefix("-"))
-        return wanted is not None and _OPS[op](have, -wanted if text.startswith("-") else wanted)
+        wanted = quantity(text)
+        return wanted is not None and _OPS[op](have, wanted)
     if op in ("==", "=", "!="):
         return _OPS[op](have, text)
     mine, theirs = (_cached_natural if len(have) <= _CACHED_CHARS_MAX else _natural)(have), _cached_natural(text)

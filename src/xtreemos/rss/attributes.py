@@ -71,7 +71,7 @@ def changed(held: Sequence[Attribute], user: str, change: Change, now_at: float)
 
 
 def _typed(text: str) -> str | float:
-    """A value is a number only if it is printed the same again, so `007` and version `1.10` stay text."""
+    """Listings keep the spelling, so `007` and `1.10` stay text in the facts. A query compares both kinds alike."""
     value = (float(text) if "." in text else int(text)) if _NUMBER.fullmatch(text) else text
     return value if str(value) == text else text
 

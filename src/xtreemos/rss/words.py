@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from xtreemos.foundation.attributes import OWN_PREFIX
-from xtreemos.foundation.query import Group, Query, Test, conditions, number
+from xtreemos.foundation.query import Group, Query, Test, conditions, quantity
 from xtreemos.rss.model import Kinds, Link
 
 LIFE_S: Final = 600.0
@@ -39,7 +39,7 @@ def word_for(asked: Query) -> str | None:
     found = []
     for test in conditions(asked):
         if isinstance(test, Test) and test.op != "!=" and (test.name in NAMES or test.name.startswith(OWN_PREFIX)):
-            is_exact = test.op in ("=", "==") and (test.name in NAMES or number(test.value.removeprefix("-")) is None)
+            is_exact = test.op in ("=", "==") and (test.name in NAMES or quantity(test.value) is None)
             rarity = NAMES.index(test.name) if test.name in NAMES else -1
             found.append((not is_exact, rarity, f"{test.name}={test.value}" if is_exact else test.name))
     return min(found)[2] if found else None

@@ -4,8 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from xtreemos.aem.manager.groups import Groups
 from xtreemos.foundation import attributes
 from xtreemos.foundation.query import BadQuery, number, parse
+from xtreemos.rss.attributes import Attribute, facts_of
+from xtreemos.rss.words import word_for, words_of
 
 FACTS = {
     "node": "n2",
@@ -38,6 +41,7 @@ FACTS = {
         ("kernel>=6.9", True),
         ("kernel<6.2", False),
         ("load<1.5", True),
+        ("load>1e-3", True),
         ("heat>-5 and heat<-2.5", True),
         ("heat==-4", False),
         ("arch>5 or arch<=5", False),
@@ -59,6 +63,29 @@ def test_query_matches_as_written(text: str, expected: bool) -> None:
 def test_unclear_query_is_refused_with_its_place(text: str) -> None:
     with pytest.raises(BadQuery):
         parse(text)
+
+
+@pytest.mark.parametrize(
+    ("low", "high"),
+    [
+        *(("0.50", "0.6"), ("900M", "2G"), ("1e-3", "0.005"), ("-0.50", "-.4"), ("007", "+8"), ("1023", "1KiB"), ("9" * 19, "1" + "0" * 19)),
+        *(("1.9", "1.10.2"), ("1.9.3", "1.10"), ("v1.9", "v1.10"), ("1.9", "1.9.1"), ("2.0rc1", "2.0rc10")),
+    ],
+)
+def test_a_members_attribute_is_ordered_as_a_number_if_both_sides_are_one_and_else_as_a_version(low: str, high: str) -> None:
+    def passed(value: str, other: str) -> list[str]:
+        facts = facts_of([Attribute("al", "x", value, 1)], 0)
+        return [op for op in ("<", "<=", "==", "!=", ">=", ">") if parse(f"attr.al.x{op}{other}").matches(facts)]
+
+    assert (passed(low, high), passed(high, low), passed(low, low)) == (["<", "<=", "!="], ["!=", ">=", ">"], ["<=", "==", ">="])
+
+
+@pytest.mark.parametrize(("value", "asked"), [("0.50", "0.5"), ("2048M", "2G"), ("0.001", "1e-3")])
+def test_the_indexes_find_an_equal_number_of_another_spelling(value: str, asked: str) -> None:
+    facts, test, groups = facts_of([Attribute("al", "x", value, 1)], 0), parse(f"attr.al.x=={asked}"), Groups()
+    groups.put("n1", facts)
+    assert word_for(test) in words_of(facts)
+    assert [list(nodes) for nodes in groups.narrow(test)] == [["n1"]]
 
 
 @given(st.text(max_size=60))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from xtreemos.foundation.query import Group, Query, Scalar, Test
+from xtreemos.foundation.query import OWN_PREFIX, Group, Query, Scalar, Test, quantity
 
 UNGROUPED: Final = frozenset({"load", "busy", "memory_free", "disk_free", "programs"})
 """Attributes that change all the time, or that only the nodes know."""
@@ -62,7 +62,7 @@ class Groups:
 
     def _passing(self, test: Test) -> Sets:
         words = self.by_word(test.name)
-        if test.op in ("==", "="):
+        if test.op in ("==", "=") and not (test.name.startswith(OWN_PREFIX) and quantity(test.value) is not None):
             words = {test.value: words.get(test.value, ())}
         tables = (words, *(self._nodes.get((test.name, kind), {}) for kind in (bool, int, float)))
         return [nodes for table in tables for value, nodes in table.items() if test.matches({test.name: value})]
