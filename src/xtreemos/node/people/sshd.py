@@ -256,6 +256,7 @@ class SshDoors(Component):
         self._doors: dict[str, _Door] = {}
         self._beside = Tasks()
         self._starting = 0
+        self._environment: Callable[[str], dict[str, str]] = lambda _vo: {}
         self.connections: dict[int, Connection] = {}
         """By the process id of sshd. That id may be reused, so a closed connection has the negative inode of its network."""
 
@@ -269,6 +270,10 @@ class SshDoors(Component):
             is_closed = connection.is_closed
             self.connections[-connection.space if is_closed else connection.pid] = connection
             self._spawn(self._ended(connection) if is_closed else self._watch_adopted(connection))
+
+    def set_environment(self, of_vo: Callable[[str], dict[str, str]]) -> None:
+        """Give each later sshd the variables that `of_vo` returns for its VO."""
+        self._environment = of_vo
 
     def port(self, vo: str) -> int:
         """The port on which this node takes ssh for a VO; 0 if it does not."""
@@ -344,7 +349,7 @@ class SshDoors(Component):
                     str(door.config),
                 ]
                 sock.setblocking(True)
-                process = await self._start(words, sock)
+                process = await self._start(words, sock, self._environment(door.vo))
             except BaseException:
                 if network:
                     self._give_net(network, door.vo)
@@ -359,7 +364,7 @@ class SshDoors(Component):
         await process.wait()
         await self._ended(connection)
 
-    async def _start(self, words: Sequence[str], sock: socket.socket) -> asyncio.subprocess.Process:
+    async def _start(self, words: Sequence[str], sock: socket.socket, env: dict[str, str]) -> asyncio.subprocess.Process:
         SEPARATION_DIR.mkdir(exist_ok=True, mode=0o755)  # each time: systemd removes it when the machine's own ssh service stops
         with self._log_file.open("ab") as out:
             return await asyncio.create_subprocess_exec(
@@ -367,7 +372,7 @@ class SshDoors(Component):
                 stdin=sock.fileno(),
                 stdout=sock.fileno(),
                 stderr=out,
-                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
+                env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", **env},
                 start_new_session=True,
                 cwd="/",
             )
