@@ -96,7 +96,7 @@ class Modules(build_py):
             for name in ("private-crun.sh", "prefixed.c"):  # for `xos install-tools`
                 shutil.copy(Path(__file__).parent / "tools" / name, Path(self.build_lib) / "xtreemos/native")
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
-            for name in ("criu", "restore", "catch", "view", "shm"):
+            for name in ("criu", "restore", "catch", "view", "shm", "tunnel"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
 
 

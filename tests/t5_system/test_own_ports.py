@@ -36,7 +36,7 @@ SERVERS = {
     "foreground": "xos run --node n1 --",
     "login": "",
     "ssh": "ssh -F config n2 cd ports \\;",
-    "scoped": "xos sub --files home:rw --",
+    "scoped": "xos sub --node n2 --files home:rw --",
 }
 
 
@@ -75,6 +75,38 @@ def test_another_member_reaches_no_port_of_a_users_jobs(grid, ports):
     targets = [ports[name][0] for name in ("detached", "foreground", "ssh")]
     assert reach(grid, "xos run --node n1 --", [*targets, ports["login"][0]], user="bob") == ["closed"] * 4
     assert reach(grid, "", targets, user="bob") == ["closed"] * 3
+
+
+@pytest.mark.parametrize("how", ["xos run --node n2 --", "xos run --node n2 --memory 100M --", "ssh -F ports/config n2"])
+@pytest.mark.usefixtures("ports")
+def test_a_jobs_host_name_leads_to_its_own_address(grid, how):
+    script = (
+        b"""hostname -i; hostname -I; python3 -c 'import socket, sys; socket.create_server((sys.argv[1], 8000))' $(hostname -s)"""
+    )
+    by_name, own = grid.out(f"{how} sh", stdin=script).split()
+    assert by_name == own
+
+
+def tunnel(grid, through: str, node: str, target: str, **who: str) -> str:
+    """Return what answers at the port of `target`, as `ssh -L PORT:NODE:PORT` would ask for it."""
+    line = f"ssh -F tunnel.config -W {node}:{target.partition(':')[2]} {through}"
+    done = grid.sh(f"xos ssh-config >tunnel.config; {line}; rm tunnel.config", stdin=b"abc", **who)
+    assert b"Permission denied" not in done.stderr, "the login itself must succeed"
+    return done.stdout.decode()
+
+
+@pytest.mark.story
+def test_a_tunnel_to_a_nodes_name_leads_to_the_users_job_or_login_there(grid, ports):
+    assert [tunnel(grid, through, "n2", ports["detached"][0]) for through in ("n1", "n2")] == ["detached:3"] * 2
+    assert tunnel(grid, "n2", "n1", ports["login"][0]) == "login:3"
+
+
+@pytest.mark.guard
+def test_such_a_tunnel_reaches_no_other_members_port_and_no_private_one(grid, ports):
+    assert tunnel(grid, "n1", "n2", ports["detached"][0], user="bob") == ""
+    assert tunnel(grid, "n2", "n1", ports["login"][0], user="bob") == ""
+    assert tunnel(grid, "n1", "n2", ports["detached"][1]) == ""
+    assert tunnel(grid, "n1", "n2", ports["scoped"][0]) == ""
 
 
 def test_a_job_with_a_file_scope_neither_connects_nor_is_reached(grid, ports):

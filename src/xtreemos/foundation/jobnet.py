@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.errors import XosError
-from xtreemos.foundation.jobranges import DEFAULTS, OWN_NUMBERS, PREFIX, Ranges
+from xtreemos.foundation.jobranges import DEFAULTS, OWN_NUMBERS, PREFIX, TUNNEL_INDEX, Ranges
 from xtreemos.foundation.paths import NODE_PORTS
 
 SERVICE_PORT = NODE_PORTS[0]
@@ -254,7 +254,7 @@ class JobNetPool:
             own = ((self._next + step) % OWN_NUMBERS for step in range(OWN_NUMBERS))
             for index in itertools.chain(own, range(OWN_NUMBERS, self._ranges.last_job_number)):
                 number = self._ranges.number_for(self._node, index)
-                if number not in self._used:
+                if number not in self._used and number != self._ranges.number_for(self._node, TUNNEL_INDEX):
                     self._next = index + 1
                     self._used.add(number)
                     return number

@@ -25,6 +25,8 @@ WIDE_PREFIX_LENGTH: Final = 20
 FIRST_NUMBER: Final = 2
 OWN_NUMBERS: Final = 1024
 """A node prefers so many numbers for its job networks. Their place in the range follows from the node's name."""
+TUNNEL_INDEX: Final = OWN_NUMBERS - 1
+"""A node gives this one of its numbers to no network: see `Ranges.tunnel_address`."""
 _PREFIX_LENGTHS: Final = {"jobs": range(16, 23), "parts": range(24, 25), "services": range(16, 17)}
 _UNUSABLE: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
 _SPARE: Final = ("10.247.0.0", "172.29.0.0", "198.18.0.0", "198.19.0.0")  # the last two are reserved for benchmarks (RFC 2544)
@@ -62,6 +64,10 @@ class Ranges(msgspec.Struct, frozen=True, kw_only=True):
     def number_for(self, node: str, index: int) -> int:
         """Return the number of a node's job network `index`, counted from 0."""
         return FIRST_NUMBER + (_offset(node) + index) % (self.last_job_number - FIRST_NUMBER + 1)
+
+    def tunnel_address(self, node: str) -> str:
+        """Return the address that stands for a caller's own jobs on a node. It is the last one that the node `may_have`."""
+        return self.job_address(self.number_for(node, TUNNEL_INDEX))
 
     def may_have(self, node: str, address: str) -> bool:
         """Tell whether an address is among those that `node` prefers. The blocks of two nodes can overlap."""

@@ -400,8 +400,16 @@ class Features:
         self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].is_head else 0)
         self.serving = Serving(self.jobs, node.vos)
         self.prover = Prover(self.jobs, node.vos)
-        self.own_ports = OwnPorts(self.jobs, node.vos, prover=self.prover, serving=self.serving, ssh=self.ssh.connections.values)
+        self.own_ports = OwnPorts(
+            self.jobs,
+            node.vos,
+            prover=self.prover,
+            serving=self.serving,
+            ssh=self.ssh.connections.values,
+            address=lambda: node.config.address,
+        )
         self.reaching = Reaching(self.jobs, node.vos, self.prover, self.own_ports)
+        self.ssh.set_environment(self.reaching.tunnel_variables)
         self.ingress = Ingress(node.config.exposed, node.vos, self.reaching.dialer)
 
     def _build_files(self) -> None:

@@ -58,7 +58,7 @@ from xtreemos.node.jobs.line import Lines, wait_reviewed
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
-from xtreemos.node.jobs.sandbox import Sandboxes
+from xtreemos.node.jobs.sandbox import OwnHosts, Sandboxes
 from xtreemos.node.jobs.spares import ShortSeries, Spares, kind_of
 from xtreemos.node.jobs.unattended import UnattendedStarts
 from xtreemos.node.people.accounts import Guests
@@ -132,7 +132,8 @@ class LocalJobs:
         self.jobd_lingers = self.jobd_extends = False
         self._jobd_has_spares = False
         self.nests_groups = False
-        self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
+        self.own_hosts = OwnHosts(paths, node, ranges)
+        self.spares = Spares(paths, self._cgroup_path, take_net, give_net, self.own_hosts.applied)
         self._series = ShortSeries()
         self._jobd: rpc.Peer | None = None
         self._lines = Lines(paths.jobd_socket)
@@ -809,7 +810,7 @@ class LocalJobs:
         """Give a job a network, unless its caller keeps one for it, and write its bundle."""
         start.running.swap_net(None if netns else await self.take_net(start.spec.vo))
         described = dataclasses.replace(described, netns=netns or start.running.netns)
-        sandbox.write_bundle(start.folder, await start.customized(described))
+        sandbox.write_bundle(start.folder, self.own_hosts.applied(await start.customized(described)))
 
     def _params(self, spec: JobSpec, running: Running, described: sandbox.SandboxSpec, *, stdio: str | None, order: bytes) -> dict[str, Any]:
         """Return what jobd is asked."""

@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import functools
+import logging
 import math
 import os
 import stat
@@ -16,7 +18,8 @@ from pathlib import Path
 from xtreemos.aem import folders
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
-from xtreemos.foundation import sandbox
+from xtreemos.foundation import jobnet, sandbox
+from xtreemos.foundation.jobranges import Ranges
 from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.foundation.tools import native
@@ -27,6 +30,8 @@ from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.refusals import FolderMissing
 from xtreemos.node.jobs.sizes import probe_sizes
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
+
+log = logging.getLogger(__name__)
 
 CHOOSE = "cd to your home or a volume, or write --cwd home (for all programs: export XOS_CWD=home)"
 OWN_FOLDERS = "xos-jobs"
@@ -119,6 +124,76 @@ def keep_input(folder: Path, data: bytes, uid: int) -> Bind:
     path.chmod(0o400)
     os.chown(path, uid, -1)
     return Bind(str(path), INNER_INPUT, writable=False)
+
+
+def with_own_name(hosts: bytes, name: str, address: str) -> bytes:
+    """Return a hosts file in which `name` has this address and no other. Pure."""
+    lines, own = [f"{address} {name}".encode()], name.lower().encode()
+    for line in hosts.splitlines():
+        words = line.partition(b"#")[0].split() if own in line.lower() else []
+        others = [word for word in words if word.lower() != own]
+        if len(others) == len(words):
+            lines.append(line)
+        elif others[1:]:
+            lines.append(b" ".join(others))
+    return b"\n".join([*lines, b""])
+
+
+class OwnHosts:
+    """The /etc/hosts of each job network: its VO's file (`services.reaching`), in which the node's name has the network's address.
+
+    A file is named `ADDRESS+SOURCE`, and serves all jobs that get its network in turn. So most starts write nothing.
+    """
+
+    def __init__(self, paths: NodePaths, node: str, ranges: Ranges) -> None:
+        self._run = paths.run
+        self._folder = paths.run / "own-hosts"
+        self._networks = paths.run / "netns"
+        self._node = node
+        self._ranges = ranges
+
+    def applied(self, described: SandboxSpec) -> SandboxSpec:
+        """Return a sandbox whose host name leads to its own address. A part has a name and a file of its own already."""
+        shared = next((one for one in reversed(described.work) if one.target == "/etc/hosts"), None)
+        if shared is None or Path(shared.source).parent != self._run or self._node == "localhost":
+            return described
+        try:
+            if not (address := self._address_of(described.netns)):
+                return described
+            path = self._folder / f"{address}+{Path(shared.source).name}"
+            if not path.exists():
+                self._create(path, with_own_name(Path(shared.source).read_bytes(), self._node, address))
+        except OSError as error:
+            log.warning("the host name of a job does not lead to it: %s", error)
+            return described
+        own = dataclasses.replace(shared, source=str(path))
+        return dataclasses.replace(described, work=tuple(own if one is shared else one for one in described.work))
+
+    def refresh(self, source: Path) -> None:
+        """Follow a change of a VO's file. In place: running jobs have these very files. Raises OSError."""
+        hosts = source.read_bytes()
+        for path in self._folder.glob(f"*+{source.name}"):
+            with path.open("r+b") as file:
+                file.write(with_own_name(hosts, self._node, path.name.partition("+")[0]))
+                file.truncate()
+
+    def _address_of(self, netns: str | None) -> str:
+        """A program beside a job names that job's network by a descriptor."""
+        if netns and Path(netns).parent != self._networks:
+            netns = next((str(one) for one in self._networks.glob("*") if one.samefile(netns)), None)
+        return self._ranges.job_address(jobnet.number_at(netns)) if netns else ""
+
+    def _create(self, path: Path, hosts: bytes) -> None:
+        """Remove the files of networks that are gone, and write a new one whole. A start does not wait for a sync."""
+        self._folder.mkdir(exist_ok=True, mode=0o755)
+        in_use = {self._ranges.job_address(jobnet.number_at(name)) for name in os.listdir(self._networks)}
+        for name in os.listdir(self._folder):
+            if name.partition("+")[0] not in in_use:
+                (self._folder / name).unlink()
+        fresh = self._folder / "new"
+        fresh.write_bytes(hosts)
+        fresh.chmod(0o644)
+        fresh.replace(path)
 
 
 class Sandboxes:

@@ -112,9 +112,10 @@ class ShortSeries:
 
 
 class Spares:
-    """Of one node. `cgroup_path` returns the path of the control group for a user's container."""
+    """Of one node. `cgroup_path` returns the path of the control group for a user's container. `in_network` completes a sandbox that has its network."""
 
-    def __init__(self, paths: NodePaths, cgroup_path: Callable[[str, Account], str], take_net: Callable[[str], Awaitable[str | None]], give_net: Callable[[str, str], None]) -> None:
+    def __init__(self, paths: NodePaths, cgroup_path: Callable[[str, Account], str], take_net: Callable[[str], Awaitable[str | None]], give_net: Callable[[str, str], None], in_network: Callable[[SandboxSpec], SandboxSpec]) -> None:
+        self._in_network = in_network
         self.folder = paths.run / SPARES
         self._paths = paths
         self._threads_max = probe_sizes().threads_max()
@@ -193,7 +194,7 @@ class Spares:
         folder = self.folder / spare.name
         self.folder.mkdir(mode=0o700, exist_ok=True)
         own = dataclasses.replace(spare.kind.sandbox, fifo_dir=f"{folder}/fifo", cgroup_path=group, netns=spare.netns)
-        return sandbox.write_bundle(folder, own)
+        return sandbox.write_bundle(folder, self._in_network(own))
 
     def _on_ready(self, spare: Spare, cpu_s: float) -> None:
         spare.is_ready, spare.has_job, spare.cpu_s, spare.used_s = True, False, cpu_s, time.monotonic()

@@ -2,6 +2,8 @@
 
 A job's address tells which nodes may have it (`Ranges.may_have`). The caller's node asks those, and each end shows the other a core
 node's proof that it runs a program of that user. So neither a caller nor a target can be another member's.
+
+A node's `Ranges.tunnel_address` stands for whichever program of that user listens on the port there. sshd uses it for the node's name.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Address
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -18,7 +20,7 @@ from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import NotFound, PermissionRefused, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import ClientCall, Handler, NoSuchMethod, ServerCall
 from xtreemos.fabric.tunnel import Tunnel
-from xtreemos.foundation import jobnet, tcptable
+from xtreemos.foundation import jobnet, netsockets, tcptable
 from xtreemos.foundation.tcptable import Address
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.local import LocalJobs
@@ -48,8 +50,16 @@ class Asked(msgspec.Struct, frozen=True):
     proof: bytes = b""
 
 
+class _Target(NamedTuple):
+    """Where a connection ends. `netns` is None for the machine's own network."""
+
+    party: Party
+    netns: str | None
+    at: Address
+
+
 class OwnPorts(Component):
-    """Both ends of such connections on one node. `ssh` returns its ssh connections."""
+    """Both ends of such connections on one node. `ssh` returns its ssh connections, and `address` the machine's address."""
 
     def __init__(
         self,
@@ -59,7 +69,9 @@ class OwnPorts(Component):
         prover: Prover,
         serving: Serving,
         ssh: Callable[[], Iterable[Connection]],
+        address: Callable[[], str] = str,
     ) -> None:
+        self._address = address
         self._jobs = jobs
         self._vos = vos
         self._prover = prover
@@ -134,7 +146,7 @@ class OwnPorts(Component):
     # -- the target's node -------------------------------------------------------------------------------------------------
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`port.connect {address, port, proof?, ticket?}` of a node: EVENT `connected` with this node's own `proof` or `ticket`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself."""
+        """`port.connect {address, port, proof?, ticket?}` of a node: EVENT `connected` with this node's own `proof` or `ticket`, then bytes both ways as stream 0. It reaches only a job or login of the user whom the proof names, and an address of the machine only for the node itself. The node's tunnel address means that user's newest job that listens on the port, or else their interactive login."""
         try:
             asked = msgspec.convert(call.params, Asked)
             to = str(IPv4Address(asked.address)), asked.port
@@ -148,7 +160,7 @@ class OwnPorts(Component):
             raise
         if (target := await self._target(call, user, to)) is None:
             raise _closed(to)
-        party, netns = target
+        party, netns, at = target
         greeting = await self._proof(party)
 
         async def is_unchanged() -> bool:
@@ -156,24 +168,54 @@ class OwnPorts(Component):
             return await self._target(call, user, to) == target
 
         key = party.running.key if party.running else f"logins of {user}@{vo}"
-        if not await self._serving.carry(call, key, netns, to, greeting=greeting, confirm=is_unchanged):
+        if not await self._serving.carry(call, key, netns, at, greeting=greeting, confirm=is_unchanged):
             raise _closed(to)
         return {}
 
-    async def _target(self, call: ServerCall, user: str, to: Address) -> tuple[Party, str | None] | None:
-        """Return the user's party at an address, with its network: None for that of the machine."""
+    async def _target(self, call: ServerCall, user: str, to: Address) -> _Target | None:
+        """Return the user's program at an address."""
         vo = call.caller.vo
+        if to[0] == self._jobs.ranges.tunnel_address(self._jobs.node) and not self.resident(to[0]):  # of an earlier daemon
+            return await self._listening_job(vo, user, to[1]) or await self._login(vo, user, (self._address(), to[1]))
         if self._jobs.ranges.has_job_address(to[0]):
-            found = self.resident(to[0])
-            return found if found and (found[0].vo, found[0].user) == (vo, user) and not _has_scope(found[0]) else None
-        if call.caller.name != self._jobs.node:
+            return self._resident_target(vo, user, to)
+        return await self._login(vo, user, to) if call.caller.name == self._jobs.node else None
+
+    def _resident_target(self, vo: str, user: str, to: Address) -> _Target | None:
+        found = self.resident(to[0])
+        return _Target(*found, to) if found and _is_open_to(found[0], vo, user) else None
+
+    async def _listening_job(self, vo: str, user: str, port: int) -> _Target | None:
+        """Return the user's newest job that listens on a port of its address."""
+        targets = [
+            _Target(party, one.netns, (self._jobs.ranges.job_address(jobnet.number_at(one.netns)), port))
+            for one in sorted(self._jobs.live.values(), key=lambda one: -one.started_at)
+            if one.netns and one.exit is None and _is_open_to(party := Party(one.vo, one.user, one), vo, user)
+        ]
+        found = await asyncio.to_thread(next, filter(_listens, targets), None)
+        return found and self._resident_target(vo, user, found.at)  # the network may have gone to another user meanwhile
+
+    async def _login(self, vo: str, user: str, to: Address) -> _Target | None:
+        """Return the user's interactive login, if it alone listens at an address of the machine."""
+        if not to[0]:
             return None
         listeners = await asyncio.to_thread(lambda: tcptable.listeners_at(tcptable.read_table(), to))
-        return (Party(vo, user), None) if listeners == {self._jobs.accounts.find(user, vo)} else None
+        return _Target(Party(vo, user), None, to) if listeners == {self._jobs.accounts.find(user, vo)} else None
 
 
 def _closed(to: Address) -> PortClosed:
     return PortClosed(f"none of your jobs listens at {to[0]}:{to[1]}")
+
+
+def _listens(target: _Target) -> bool:
+    try:
+        return bool(tcptable.listeners_at(netsockets.open_tcp_table(str(target.netns)), target.at))
+    except OSError:  # its network has just been removed
+        return False
+
+
+def _is_open_to(party: Party, vo: str, user: str) -> bool:
+    return (party.vo, party.user) == (vo, user) and not _has_scope(party)
 
 
 def _has_scope(party: Party) -> bool:

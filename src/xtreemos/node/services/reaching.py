@@ -21,10 +21,12 @@ from xtreemos.aem.discovery.dialing import Dialer, Proofs
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import jobnet, releases, tcptable
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.listener import accept_each
-from xtreemos.foundation.paths import below
+from xtreemos.foundation.paths import NODE_PORTS, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tcptable import Address
+from xtreemos.foundation.tools import native
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
@@ -67,6 +69,8 @@ class Reaching(JobHook, Component):
         self._beside = Tasks()
         self._written: dict[tuple[str, str], int] = {}
         """By VO and user: of when the machine's own file was, that is in that file."""
+        self._tunnels: dict[str, frozenset[str]] = {}
+        """By VO: the nodes in its file for sshd."""
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
         self._joined = Tasks()
         self._open = collections.Counter[tuple[str, str]]()
@@ -147,11 +151,27 @@ class Reaching(JobHook, Component):
                     os.fchmod(file.fileno(), 0o644)
                     file.write(own.read() + lines.encode() + b"\n")
                     file.truncate()  # in place: running jobs have this very file
+                self._jobs.own_hosts.refresh(path)
                 self._written[vo, user] = changed_ns
         except OSError as error:
             log.debug("jobs do not find services by name: %s", error)
             return ()
         return (Bind(str(path), str(HOSTS), writable=False),)
+
+    def tunnel_variables(self, vo: str) -> dict[str, str]:
+        """Return the variables with which sshd takes a node's name for the user's jobs there: see native/preload/tunnel.c."""
+        library = native("libxostunnel.so")
+        if library is None or vo not in self._vos:
+            return {}
+        path, names = below(self._jobs.paths.run, f"tunnels-{vo}"), frozenset(self._vos[vo].nodes)
+        if self._tunnels.get(vo) != names or not path.exists():
+            lines = (f"{self._jobs.ranges.tunnel_address(name)} {name}\n" for name in names)
+            try:
+                write_atomically(path, f"{NODE_PORTS[0]} {NODE_PORTS[-1]}\n{''.join(lines)}".encode(), mode=0o644)
+                self._tunnels[vo] = names
+            except OSError as error:  # a login must work on a full disk, too
+                log.warning("ssh tunnels may not find the nodes of VO %s by name: %s", vo, error)
+        return {"LD_PRELOAD": str(library), "XOS_TUNNELS": str(path)}
 
     def _names(self, service: Service, user: str) -> str:
         full = f"{service.name}.{DOMAIN}"

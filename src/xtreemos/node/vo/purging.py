@@ -271,6 +271,7 @@ def _places(paths: NodePaths, vo: str, uids: Collection[int]) -> Iterator[Path]:
     yield from (paths.private / folder / vo for folder in ("vo", "ssh", "fs", "backups", "grow"))
     yield from (paths.run / folder / vo for folder in ("app", "fs", "userdb", "fit", "backup"))
     yield from (paths.private / f"contact-{vo}", paths.run / f"hosts-{vo}", *paths.run.glob(f"hosts-{vo}@*"))
+    yield from (paths.run / f"tunnels-{vo}", *(one for end in ("", "@*") for one in paths.run.glob(f"own-hosts/*+hosts-{vo}{end}")))
     yield from (one for one in paths.log.glob(f"*.{vo}.*") if one.name.split(".")[1] == vo and ".log" in one.suffixes[1:])
     for uid in uids:
         yield from (paths.private / "roots" / str(uid), paths.run / "agents" / f"{uid}.sock", paths.run / SEATS.name / str(uid))
