@@ -5,7 +5,7 @@ from __future__ import annotations
 import graphlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from xtreemos.aem.flow.picture import Layout, layout
 from xtreemos.aem.trail import Trail
@@ -32,11 +32,17 @@ def _plot(title: str, series: Sequence[tuple[float, float]], text: Callable[[flo
     return Plot(title, " ".join(points), text(values[-1]), text(max(values)), span_s)
 
 
-def plots_of(trail: Trail) -> list[Plot]:
-    """Return the plots of CPU, memory and the job's own figures, as far as they have two points."""
+def plots_of(trail: Trail, peak_bytes: int = 0) -> list[Plot]:
+    """Return the plots of CPU, memory and the job's own figures, as far as they have two points.
+
+    `peak_bytes` is the memory in the job's status, which may come from a moment between the points.
+    """
     cores = [(b.at, max(0.0, b.cpu_s - a.cpu_s) / max(0.01, b.at - a.at)) for a, b in itertools.pairwise(trail.points)]
     memory = [(point.at, float(point.memory_bytes)) for point in trail.points]
-    usage = [_plot("CPU", cores, "{:.2f} cores".format, 1.0), _plot("Memory", memory, size)] if len(cores) > 1 else []
+    usage = []
+    if len(cores) > 1:
+        peak = size(max(peak_bytes, *(point.memory_bytes for point in trail.points)))
+        usage = [_plot("CPU", cores, "{:.2f} cores".format, 1.0), replace(_plot("Memory", memory, size), peak=peak)]
     return usage + [_plot(name, one.points, "{:g}".format) for name, one in trail.metrics.items() if len(one.points) > 1]
 
 

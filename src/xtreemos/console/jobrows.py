@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Final
@@ -15,6 +16,8 @@ KINDS: Final = ("running", "waiting", "done", "failed")
 _URGENCY: Final = ("running", "waiting", "failed", "done")
 _LIVE_WORDS: Final = {"queued": "waiting", "stopped": "suspended", "away": "unreachable"}
 STEPS_NAMED: Final = 6
+URGENT_S: Final = 24 * 3600.0
+"""For so long after its end, an unattended failure stands above the running jobs."""
 
 
 def ended_with_its_job(status: JobStatus) -> bool:
@@ -136,6 +139,35 @@ class Row:
         """The sum over all jobs."""
         return sum(one.cpu_s for one in self._all)
 
+    def elapsed_s(self, now_at: float) -> float | None:
+        """Return the run time, or the longest one of several jobs; None if none is known."""
+        return max(filter(None, (one.elapsed_s(now_at) for one in self._heads)), default=None)
+
+    @property
+    def last_at(self) -> float:
+        """When it ended, as far as that is known; infinite while a job of it lives."""
+        return max(one.ended_at or self.at if one.has_ended else math.inf for one in self._heads)
+
+    @property
+    def is_unattended(self) -> bool:
+        """Whether it is detached, so that nobody has seen its end on a terminal."""
+        return any(one.detached for one in self._heads)
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether it has failed, was lost, or is out of reach. A job that its user has stopped needs none."""
+        if self._flow or self._array:
+            return self.kind == "failed" and any(word_of(one) == "failed" for one in self._heads)
+        return self.word in ("failed", "unreachable")
+
+    @property
+    def outcome(self) -> tuple[str, ...]:
+        """What the repeats of an ended job have in common. A live job, an array and a flow repeat nothing."""
+        first = self._heads[0]
+        if self._folds or self._live:
+            return (self.name,)
+        return self.user, self.title, first.label, str(first.detached), self.word, verdict.judge(first)[0]
+
     @cached_property
     def memory_bytes(self) -> int:
         """The sum over the live jobs, or else the largest use."""
@@ -181,6 +213,25 @@ def fold(statuses: Sequence[JobStatus], user: str) -> list[Row]:
         groups.setdefault(key, ([], []))[root is not status].append(status)
     rows = [Row(heads or below, below if heads else (), folds=folds) for (folds, _name), (heads, below) in groups.items()]
     return sorted(rows, key=lambda row: (row.at, row.name), reverse=True)
+
+
+def by_urgency(rows: Iterable[Row], now_at: float) -> list[Row]:
+    """Put recent unattended failures first, then running jobs, then waiting ones. Rows of one rank keep their order."""
+
+    def rank(row: Row) -> int:
+        if row.is_unattended and row.needs_attention and now_at - row.last_at < URGENT_S:
+            return 0
+        return 1 if row.counts["running"] else 2 if row.counts["waiting"] else 3
+
+    return sorted(rows, key=rank)
+
+
+def without_repeats(rows: Iterable[Row]) -> list[tuple[Row, int]]:
+    """Return the first row of each `outcome`, with the number of rows that have it."""
+    groups: dict[tuple[str, ...], list[Row]] = {}
+    for row in rows:
+        groups.setdefault(row.outcome, []).append(row)
+    return [(same[0], len(same)) for same in groups.values()]
 
 
 def _without_superseded(statuses: Sequence[JobStatus]) -> Iterable[JobStatus]:

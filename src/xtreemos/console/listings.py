@@ -47,7 +47,7 @@ async def jobs_of(session: Session, *, days: int = 7, all_users: bool = False) -
         asked = {"ended_since": time.time() - days * DAY_S, "all_users": all_users}
         statuses, absent = await session.agent.rows(JobStatus, "jobs.list", asked)
         statuses = [one for one in statuses if all_users or not is_far_end(one.command)]
-        rows = await asyncio.to_thread(jobrows.fold, statuses, session.who.user)
+        rows = await asyncio.to_thread(lambda: jobrows.by_urgency(jobrows.fold(statuses, session.who.user), time.time()))
         return JobList(statuses, rows, counts_of(rows), msgspec.convert(absent, Absent))
 
     return await session.snapshots.get(("jobs", days, all_users), fetch, lambda jobs: len(jobs.statuses) > LARGE_LIST_JOBS)

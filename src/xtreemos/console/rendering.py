@@ -69,6 +69,7 @@ def _templates() -> jinja2.Environment:
     )
     made.filters.update(size=size, plural=plural, sentence=sentence, ago=ago, utc=utc, span=span, readable=readable)
     made.globals["icon"] = icon
+    made.globals["now_at"] = time.time
     return made
 
 

@@ -1,4 +1,4 @@
-"""Home: the matters that need the member, and the latest jobs."""
+"""Home: the matters that need the member, then the running jobs and the latest others."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 routes = web.RouteTableDef()
 RECENT_ROWS: Final = 8
 FAILURES_SHOWN: Final = 3
+GROUPED_MAX: Final = 500
+"""Repeats are counted among so many rows."""
 EXPLAINED_MAX: Final = 8
 EXPLAINED_FRESH_S: Final = 30.0
 """An explanation asks the nodes."""
@@ -36,15 +38,18 @@ EXPLAIN_WAIT_S: Final = 0.05
 @page
 async def _home(_request: web.Request, session: Session) -> View:
     jobs, reminders, portal = await asyncio.gather(listings.jobs_of(session), _reminders(session), published(session))
-    failed = list(
-        itertools.islice(
-            ((row, row.word, row.remark) for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN
-        )
+    urgent = sorted(
+        itertools.islice((row for row in jobs.rows if row.needs_attention), GROUPED_MAX), key=lambda row: not row.is_unattended
     )
+    shown = jobrows.without_repeats(urgent)[:FAILURES_SHOWN]
+    failed = [(row, row.word, row.remark + f" · {count} times" * (count > 1)) for row, count in shown]
+    above = {row.outcome for row, _count in shown}
+    recent = [one for one in jobrows.without_repeats(jobs.rows[:GROUPED_MAX]) if one[0].outcome not in above][:RECENT_ROWS]
     return View(
         "home.html",
         jobs=jobs,
-        recent=jobs.rows[:RECENT_ROWS],
+        recent=[row for row, _count in recent],
+        repeats={row.name: count for row, count in recent if count > 1},
         failed=[*await _refused(session, jobs), *failed],
         reminders=reminders,
         portal=portal,

@@ -60,7 +60,7 @@ async def _job(request: web.Request, session: Session) -> View:
         why=why,
         why_there=why_there(status, details),
         elapsed_s=status.elapsed_s(time.time()),
-        plots=[] if status.parts else drawing.plots_of(details.trail),
+        plots=[] if status.parts else drawing.plots_of(details.trail, status.memory_bytes),
         output=await request.app[OUTPUTS].tail(status.job, status.seq) if has_output else None,
         files=files,
         is_own=is_own,
