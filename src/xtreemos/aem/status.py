@@ -327,6 +327,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         return self.has_ended and not is_success(self.exit or {})
 
     @property
+    def lacks_use_of_parts(self) -> bool:
+        """Whether it is a detached parallel job that ended before its driver could report the parts' use, as after SIGKILL."""
+        return bool(self.parts) and self.has_ended and "parts" not in (self.exit or {})
+
+    @property
     def was_killed(self) -> bool:
         """Whether a job that has neither an exit code nor a signal was killed on request or skipped, and not lost."""
         if self.outcome is not None:

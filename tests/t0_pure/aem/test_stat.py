@@ -7,6 +7,7 @@ from xtreemos.aem import trail, verdict
 from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.commands.listings import fold_parts
 from xtreemos.aem.agent.runs.control.details import JobDetails
+from xtreemos.aem.agent.runs.control.finding import combine
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Process, Trail
 from xtreemos.errors import UsageError
@@ -145,6 +146,17 @@ def test_a_listing_shows_the_failure_of_any_part_with_each_as_the_jobs(end):
     first = JobStatus(job="j1", part_of="j1", part=0, state="ended", exit={"code": 0, "other_parts": others})
     row = fold_parts([first, JobStatus(job="j2", part_of="j1", part=1, state="ended", exit=end)])[0]
     assert (row.job, row.exit) == ("j1", end)
+
+
+def test_a_killed_parallel_job_has_the_use_of_its_last_parts():
+    killed = {"state": "ended", "exit": {"signal": 9}}
+    driver = JobStatus(job="jd", detached=True, parts=2, cpu_s=0.01, memory_bytes=1, **killed)
+    parts = [
+        JobStatus(job=f"{first}{n}", part=n, part_of=first, parent="jd", started_at=at, cpu_s=at, memory_bytes=100, **killed)
+        for first, at in (("lost", 1.0), ("last", 5.0))
+        for n in range(2)
+    ]
+    assert [(one.cpu_s, one.memory_bytes) for one in combine([driver], parts) if one.job == "jd"] == [(10.0, 200)]
 
 
 def test_the_page_compares_the_use_with_the_limits_of_all_parts():

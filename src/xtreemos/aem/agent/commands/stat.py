@@ -68,6 +68,8 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
 
 async def _with_parts(api: JobsApi, driver: JobStatus) -> JobStatus:
     """Return a detached parallel job with the usage of its parts. Its `node` stays that of the driver."""
+    if driver.lacks_use_of_parts and driver.started_at:  # only a listing has the ended parts
+        return next((one for one in await api.list(ended_since=driver.started_at) if one.job == driver.job), driver)
     return driver if driver.has_ended else with_parts(driver, await api.list()).having(node=driver.node)
 
 

@@ -68,11 +68,21 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
             known[claim.job] = (
                 merged.having(reason=claim.reason) if before.state == "away" else merged
             )  # its node has just answered
+    parts: dict[str, list[JobStatus]] = {}
     for job, status in known.items():
         driver = known.get(status.started_by or status.parent or "")  # of a job that has ended, a node reports only the parent
         if driver and driver.parts and driver.wrapper:  # the argv of its parts may be a wrapper, too
             known[job] = status.having(command=driver.command, label=driver.label, wrapper=status.wrapper or status.command)
-    return list(known.values())
+        if driver and driver.lacks_use_of_parts and status.part_of:
+            parts.setdefault(driver.job, []).append(status)
+    return list((known | {job: _with_use_of(known[job], its) for job, its in parts.items()}).values())
+
+
+def _with_use_of(driver: JobStatus, parts: Sequence[JobStatus]) -> JobStatus:
+    """Return a driver with the use of its last attempt's parts, as their nodes remember it. Pure."""
+    last = max(parts, key=lambda one: one.started_at or 0.0).part_of
+    parts = [one for one in parts if one.part_of == last]
+    return driver.having(cpu_s=sum(one.cpu_s for one in parts), memory_bytes=sum(one.memory_bytes for one in parts))
 
 
 def _possible_drivers(claims: Iterable[JobStatus], jobs: set[str]) -> list[str]:
