@@ -81,6 +81,7 @@ SETTINGS = {
     "XOS_SPREAD_PID": "Set in a job with `--spread`: its main process, which stays on its node.",
     "XOS_SPREAD_OUTPUT": "Set in a job with `--spread`: the device and inode of its standard output.",
     "XOS_SPREAD_SHM": "Set in a job with `--spread` and its children: the folder of their POSIX shared memory.",
+    "XOS_TUNNELS": "Set for the sshd of a node: the file with the addresses at which tunnels reach the jobs on each node.",
     "XOS_CLUSTER": "Set in a session of `ssh CLUSTER`: the name of the cluster.",
     "XOS_INTERACTIVE": "Set in an ssh session and in a terminal of the console: the id of its job.",
     "XOS_LOGIN_SEED": "Set in an ssh session: the word from which its job id is derived.",

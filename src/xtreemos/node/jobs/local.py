@@ -132,7 +132,6 @@ class LocalJobs:
         self.jobd_lingers = self.jobd_extends = False
         self._jobd_has_spares = False
         self.nests_groups = False
-        self.own_hosts = OwnHosts(paths, node, ranges)
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net, self.own_hosts.applied)
         self._series = ShortSeries()
         self._jobd: rpc.Peer | None = None
@@ -788,6 +787,11 @@ class LocalJobs:
         if start.origin is None:
             await start.check_fresh()
         return start.adapted(described)
+
+    @functools.cached_property
+    def own_hosts(self) -> OwnHosts:
+        """The hosts files in which the node's name leads to a job itself."""
+        return OwnHosts(self.paths, self.node, self.ranges)
 
     def _cgroup_path(self, container: str, account: Account) -> str:
         return cgroup_path(self.cgroups.tag, container, account if self.nests_groups else None)
