@@ -19,7 +19,7 @@ from xtreemos.aem.course import FlowStep
 from xtreemos.aem.definition.legacy import as_typed
 from xtreemos.aem.scheduling.explanation import Explanation, Group
 from xtreemos.aem.status import JobStatus
-from xtreemos.console import drawing, jobrows
+from xtreemos.console import drawing, jobrows, rendering
 from xtreemos.console.output import as_text
 from xtreemos.console.pages.run import argv_of, form_like, words_of
 from xtreemos.console.snapshots import FRESH_S, STALE_S, Snapshots
@@ -31,6 +31,24 @@ from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
 def job(name, code=None, **fields):
     state = {"state": "running"} if code is None else {"state": "ended", "exit": {"code": code}}
     return JobStatus(job=name, user="alice", command=f"run-{name}", **state | fields)
+
+
+def test_unattended_failures_come_first_then_running_jobs_and_repeats_are_one_row():
+    now_at = 10 * jobrows.URGENT_S
+    lost = {"state": "ended", "exit": {"reason": "node lost"}, "outcome": "lost", "detached": True}
+    statuses = [
+        job("old", 1, detached=True, submitted_at=1.0),
+        job("lost", submitted_at=now_at - 9, **lost),
+        job("runs", submitted_at=now_at - 8, started_at=now_at - 7),
+        job("waits", state="queued", submitted_at=now_at - 6),
+        *(job(f"typo{n}", 1, submitted_at=now_at - n).having(command="typo") for n in (1, 2, 3)),
+    ]
+    rows = jobrows.by_urgency(jobrows.fold(statuses, "alice"), now_at)
+    shown = [(row.name, count) for row, count in jobrows.without_repeats(rows)]
+    assert shown == [("lost", 1), ("runs", 1), ("waits", 1), ("typo1", 3), ("old", 1)]
+    assert [row.elapsed_s(now_at) for row in rows[1:3]] == [7, None]
+    table = rendering._templates().get_template("job_parts.html").module.table(rows, repeats=dict(shown[3:4]))
+    assert (table.count("Run time"), table.count("3 times")) == (1, 1)
 
 
 def test_a_tree_an_array_and_a_flow_are_one_row_each():
