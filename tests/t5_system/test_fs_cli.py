@@ -157,6 +157,7 @@ def test_a_quota_of_a_user_is_kept(grid, volume):
 def test_what_is_imported_is_exported_the_same_and_not_copied_twice(grid, volume):
     script = f"""
     rm -rf /tmp/in /tmp/out; mkdir -p /tmp/in/sub; echo one > /tmp/in/a; ln /tmp/in/a /tmp/in/sub/b; ln -s ../a /tmp/in/sub/l; chmod 640 /tmp/in/a
+    xos fs import /tmp/in home:in >&2 && xos fs export home:~/in /tmp/back >&2 && [ -d ~/in ] && rm -r ~/in /tmp/back || echo home is not understood
     xos fs import /tmp/in {volume}:tree --verify && xos fs import /tmp/in {volume}:tree
     xos fs export {volume}:tree /tmp/out --verify
     diff -r /tmp/in /tmp/out && stat -c '%a %h %Y' /tmp/in/a /tmp/out/a && rm -rf /tmp/in /tmp/out"""

@@ -344,7 +344,7 @@ def umount(
 
 Jobs = Annotated[int, typer.Option(metavar="N", min=1, max=64, help="How many files at a time.")]
 Verify = Annotated[bool, typer.Option("--verify", help="Read everything again and compare.")]
-Inside = Annotated[str, typer.Argument(metavar="VOLUME[:DIR]", help="A folder in a volume, or its path below /xos; it is made if need be.")]
+Inside = Annotated[str, typer.Argument(metavar="VOLUME[:DIR]", help="A folder in a volume or in `home`, or its path below /xos; it is made if need be.")]
 
 
 @app.command("import")
@@ -374,7 +374,7 @@ def import_(
 @app.command()
 def export(
     source: Annotated[
-        str, typer.Argument(metavar="VOLUME[:DIR]", help="A folder in a volume (its contents are copied) or a file, also by its path below /xos.")
+        str, typer.Argument(metavar="VOLUME[:DIR]", help="A folder in a volume or in `home` (its contents are copied) or a file, also by its path below /xos.")
     ],
     target: Annotated[Path, typer.Argument(metavar="DEST", parser=Path, help="A folder; it is made if need be.")],
     jobs: Jobs = 8,

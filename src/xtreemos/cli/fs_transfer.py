@@ -13,6 +13,9 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from xtreemos.cli import context, fs_desk, fs_stat, fs_text
 from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.foundation.filescope import home_of
+from xtreemos.foundation.ownaccount import own_name
+from xtreemos.remotefs.model import HOME, parse
 from xtreemos.xtreemfs.copying.copier import Copier, CopyIncomplete
 from xtreemos.xtreemfs.copying.entry import Entries
 
@@ -41,6 +44,10 @@ def place_of(vo: str | None, words: str, *, follow: bool = False) -> Path:
             f"the files of VO {place.vo} cannot be entered from this account",
             "use `xos fs cp`, or copy by scp or rsync to a node: see `xos ssh-config`",
         )
+    if volume == HOME and (name := own_name()):  # root has no home, and may mean a volume of that name
+        meant = parse(f"{HOME}:{inside}")
+        assert meant is not None
+        volume, inside = home_of(name.rpartition(".")[0]), meant.inside
     relative = os.path.normpath(inside.lstrip("/") or ".")
     if relative == ".." or relative.startswith("../"):
         raise UsageError(f"{inside[:80]!r} leads out of the volume")
