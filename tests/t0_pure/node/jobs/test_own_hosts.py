@@ -30,6 +30,9 @@ def test_a_networks_file_follows_the_services_and_goes_with_the_network(tmp_path
         return Path(own.applied(Described(f"{tmp_path}/netns/{network}", (Bind(str(shared), "/etc/hosts"),))).work[0].source)
 
     first = file_of("xj5")
+    with (tmp_path / "netns/xj5").open() as held:  # as a program beside the job names the network
+        beside = Described(f"/proc/self/fd/{held.fileno()}", (Bind(str(shared), "/etc/hosts"),))
+        assert own.applied(beside).work[0].source == str(first)
     with first.open() as mounted:
         shared.write_text("10.246.0.2 db\n")
         own.refresh(shared)
