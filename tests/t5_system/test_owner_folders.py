@@ -97,6 +97,19 @@ def test_an_implied_folder_has_the_data_of_the_submitting_node_or_the_parent(lab
     assert {"n1", "n2"} & set(lab.out(parts).split())
 
 
+def test_a_program_in_a_shared_folder_spreads_and_one_in_a_nodes_own_folder_stays(lab):
+    for node in ("n1", "n2"):
+        owner(lab, "mkdir /srv/tools /srv/mine; cp /usr/bin/printenv /srv/tools/say; cp /usr/bin/printenv /srv/mine/say", node)
+        owner(lab, "xos folder add /srv/tools --to demo --shared tools --always; xos folder add /srv/mine --to demo --always", node)
+    try:
+        script = "echo $XOS_JOB; for top in mine tools; do echo XOS_JOB | xargs /srv/$top/say; done"
+        job, own, shared = lab.out(f"cd; xos run --spread -- sh -c '{script}'").split()
+        assert job == own != shared
+    finally:
+        for node in ("n1", "n2"):
+            owner(lab, "xos folder remove /srv/tools; xos folder remove /srv/mine", node)
+
+
 def test_a_job_goes_to_the_folder_of_its_output_file(lab):
     owner(lab, "mkdir -m 777 /srv/logs; xos folder add /srv/logs --to demo --write")
     assert "stays on" not in lab.out("exec 2>&1; xos wait $(xos sub -o /srv/logs/%j hostname)")

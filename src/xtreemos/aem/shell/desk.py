@@ -138,20 +138,22 @@ class Desk:
         return pid
 
     async def _decide(self, command: rules.Command) -> rules.Near | rules.Far:
-        known = self._learning.known
+        return await self._decide_by(self._learning.known, command)
+
+    async def _decide_by(self, known: rules.Knowledge, command: rules.Command) -> rules.Near | rules.Far:
         verdict = rules.decide(command, known, may_capture=True) if self._is_up() else rules.Near("the VO cannot be reached")
         if isinstance(verdict, rules.Near) or posixpath.dirname(command.path) == known.links:
             return verdict
         try:
-            why = await asyncio.wait_for(asyncio.to_thread(self._tie, command), FILES_S)
+            why = await asyncio.wait_for(asyncio.to_thread(self._tie, command, known), FILES_S)
         except TimeoutError:
             why = "its files do not answer"
         if why:
             return rules.Near(why)
         return rules.decide(command, known) if verdict.in_mine and not await self._is_captured(command) else verdict
 
-    def _tie(self, command: rules.Command) -> str:
-        return ties.tie(command, self._learning.known.is_shared, self._files)
+    def _tie(self, command: rules.Command, known: rules.Knowledge) -> str:
+        return ties.tie(command, known.is_shared, self._files)
 
     async def _is_captured(self, command: rules.Command) -> bool:
         """Tell whether a current capture of this machine can run a command. If there is none, start it: no command waits for one."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
+import logging
 import os
 import re
 import signal
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import xtreemos.foundation.pinning  # noqa: F401  # first: it refuses an agent of release 0.3 or older
-from xtreemos.aem import spread
+from xtreemos.aem import folders, spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
@@ -31,6 +32,9 @@ from xtreemos.aem.shell.files import SandboxFiles
 from xtreemos.aem.shell.folder import JobFolder
 from xtreemos.aem.shell.learning import Learning
 from xtreemos.aem.shell.view import Key, View
+from xtreemos.errors import XosError
+
+log = logging.getLogger(__name__)
 
 TEXT_BYTES_MAX = 1 << 20
 SILENT_S = 2.0
@@ -137,6 +141,8 @@ class JobDesk(Desk):
         self._retry, self._node = parent.spec.retry, parent.node
         self._lost_after_s = parent.spec.lost_after_s
         self._has_told_refusal = False
+        self._spreads = parent.spec.spreads
+        self._shared: dict[str, str] | None = None
         folder, self._sandbox = JobFolder(Path(parent.shell)), SandboxFiles(f"/proc/{pid}/root")
         learning = Learning(folder, core.user, core.vo, survey, settings, own=folder.path, spreads=parent.spec.spreads)
         view = ClusterView(folder.proc, core.pool, parent, ghosts, self._sandbox)
@@ -162,12 +168,41 @@ class JobDesk(Desk):
             return NotMine()
         return await super()._choose(command, pid)
 
+    async def _decide(self, command: rules.Command) -> rules.Near | rules.Far:
+        """A command that only the owner's `--shared` folders tie to this node may go to the nodes that show the same folders.
+
+        It demands all of them, because a script or a link may lead from one into another.
+        """
+        verdict, known = await super()._decide(command), self._learning.known
+        if isinstance(verdict, rules.Far) or not self._spreads or not (ids := await self._shared_folders()):
+            return verdict
+        wider = dataclasses.replace(known, is_shared=lambda path: known.is_shared(path) or folders.is_in(path, ids))
+        verdict = await self._decide_by(wider, command)
+        return dataclasses.replace(verdict, folder_ids=tuple(ids.items())) if isinstance(verdict, rules.Far) else verdict
+
+    async def _shared_folders(self) -> dict[str, str]:
+        """Return the identities of the shared folders that the job sees, by path. A node that has answered is not asked again."""
+        if self._shared is None:
+            try:
+                for own in await self._core.pool.ask(f"node=={self._node}", 1, GATHER_S, Need(limit=1, enough=1)):
+                    ids = {path: one for path, one in folders.ids_in(own.facts).items() if folders.is_shared(one)}
+                    seen = await asyncio.to_thread(list, filter(self._sandbox.is_folder, ids))
+                    self._shared = {path: ids[path] for path in seen[: folders.FOLDERS_MAX]}
+            except XosError as error:
+                log.info("the shared folders of node %s are not known: %s", self._node, error.line())
+        return self._shared or {}
+
     async def launch(self, hello: Hello) -> Run | Done:
         return await super().launch(dataclasses.replace(hello, env=tuple(map(spread.without_jobserver, hello.env))))
 
     def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> JobDefinition:
         """Hand the job's `--retry` down, unless the program's output is redirected: a second attempt would repeat a part of that data."""
         chosen = super()._options(far, command, hello)
+        if far.folder_ids:
+            paths, ids = zip(*far.folder_ids, strict=True)
+            chosen = dataclasses.replace(
+                chosen, cwd=command.cwd, folders=(*chosen.folders, *paths), folder_ids=(*chosen.folder_ids, *ids)
+            )
         if far.program in LAUNCHERS and not far.options:
             chosen = dataclasses.replace(chosen, spread=True, local_shm=True)  # it keeps this job's shared memory
         if "PARALLEL_SEQ" in command.env:  # GNU parallel repeats failed commands itself
@@ -191,8 +226,8 @@ class JobDesk(Desk):
         self._has_told_refusal = True
         return Done(err=note.encode(errors="replace"), runs_near=True)
 
-    def _tie(self, command: rules.Command) -> str:
-        return super()._tie(command) or ties.named_pipe(command, self._sandbox)
+    def _tie(self, command: rules.Command, known: rules.Knowledge) -> str:
+        return super()._tie(command, known) or ties.named_pipe(command, self._sandbox)
 
     async def _is_captured(self, command: rules.Command) -> bool:  # noqa: ARG002  # a job captures no machine's software
         return False

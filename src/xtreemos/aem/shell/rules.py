@@ -91,6 +91,8 @@ class Far:
     """The source of `options`."""
     in_mine: bool = False
     """It takes this machine's software along, as with `--image mine`."""
+    folder_ids: tuple[tuple[str, str], ...] = ()
+    """The owner's folders that it may need, each with its identity."""
 
 
 def having(name: str) -> str:
