@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Sequence
 from typing import Final
 
 DRIVER: Final = "/run/xos/app/bin/xos"
@@ -71,9 +69,3 @@ def for_personal_grid(setup: str) -> str:
     """Add our `sbatch` to the PATH of Slurm's `prologue.commands`: without a sandbox, the machine's own would reach its cluster."""
     usual = "$_f/batch/slurm:$_f/batch/bin"
     return setup.replace(usual, usual + "${XOS_PERSONAL_JOB:+:$_f/batch/login}")
-
-
-def command_line(argv: Sequence[str]) -> str:
-    """Return a command for listings, quoted as for a shell. A label stays bare, because all releases read it there (`labels`)."""
-    is_label = list(argv[:-3]) in (["sh", "-s"], ["sh", "-c", EVALUATE])
-    return " ".join(argv) if is_label else shlex.join(argv)

@@ -153,7 +153,7 @@ def _with_document(chosen: JobDefinition, job: jsdl.Described) -> tuple[JobDefin
     together = dataclasses.replace(
         chosen,
         argv=job.argv if script is None else ["sh", "-s", "jsdl", job.name or chosen.argv[0]],
-        command=chosen.command or ("" if script is None else wrappers.command_line(job.argv)),
+        command=chosen.command or ("" if script is None else " ".join(job.argv)),
         env=[*(f"{name}={value}" for name, value in job.env.items()), *chosen.env],
         cwd=chosen.cwd or job.cwd,
         stream_files=tuple(filter(None, (job.stdin, job.stdout, job.stderr))),
