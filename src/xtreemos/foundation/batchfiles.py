@@ -75,7 +75,19 @@ declare -F ml >/dev/null || ml() {{
 """
 """Read by every bash of the job. It also restores the PATH that /etc/profile resets for `#!/bin/bash -l`."""
 
-SLURM_COMMANDS: Final = ("sbatch", "salloc", "srun", "scancel", "squeue", "sacct", "sinfo", "scontrol", "sacctmgr", "sshare", "seff")
+SLURM_COMMANDS: Final = (
+    "sbatch",
+    "salloc",
+    "srun",
+    "scancel",
+    "squeue",
+    "sacct",
+    "sinfo",
+    "scontrol",
+    "sacctmgr",
+    "sshare",
+    "seff",
+)
 _OF_QUEUES: Final = ("qsub", "qstat", "qdel", "qhold", "qrls")
 SYSTEMS: Final = {"slurm": SLURM_COMMANDS, "pbs": (*_OF_QUEUES, "pbsnodes"), "sge": _OF_QUEUES}
 IN_JOBS: Final = "/run/xos/app/batch"
