@@ -104,6 +104,12 @@ def test_a_job_sees_itself_and_can_requeue_itself(run, tmp_path):
     assert "presently disabled" in run(text, "--no-requeue")[1][-2]
 
 
+def test_a_job_reads_how_often_it_has_been_requeued(run):
+    text = "#!/bin/sh\nscontrol show job $SLURM_JOB_ID | grep -o 'Requeue=.*'"
+    assert run(text, XOS_RESTARTS="2") == (0, ["Requeue=1 Restarts=2"])
+    assert run(text, "--no-requeue") == (0, ["Requeue=0 Restarts=0"])
+
+
 def test_a_python_script_can_spawn_itself(run):
     text = """#!/usr/bin/env python3
 import multiprocessing

@@ -120,6 +120,7 @@ def _own_record(env: Mapping[str, str]) -> list[dict[str, str]]:
         fields(JobId="SLURM_JOB_ID", ArrayJobId="SLURM_ARRAY_JOB_ID", ArrayTaskId="SLURM_ARRAY_TASK_ID", JobName="SLURM_JOB_NAME"),
         {"UserId": f"{env.get('USER', '')}({os.getuid()})"} | fields(Account="SLURM_JOB_ACCOUNT", QOS="SLURM_JOB_QOS"),
         {"JobState": "RUNNING", "Reason": "None", "ExitCode": "0:0"},
+        {"Requeue": str(int("XOS_BATCH_REQUEUES" in env)), "Restarts": env.get("SLURM_RESTART_COUNT", "0")},
         {"RunTime": clock(used_s, padded=True), "TimeLimit": clock(end - start, padded=True) if end else "UNLIMITED"},
         {"StartTime": moment(start), "EndTime": moment(end and end + paused_s)},
         fields(Partition="SLURM_JOB_PARTITION"),
