@@ -274,6 +274,15 @@ def test_a_job_may_name_an_image_and_a_step_may_not():
         sbatch("--container=/bundle")
 
 
+@pytest.mark.parametrize(
+    ("options", "count"), [((), None), (("-N2",), None), (("-N2", "-n3"), "3"), (("-N2", "--ntasks-per-node=2"), "4")]
+)
+def test_a_job_is_told_a_number_of_tasks_only_if_it_has_asked_for_one(options, count):
+    for wanted in (sbatch(*options), slurm.salloc(options, "/work", ENV, GRID).wanted):
+        assert (wanted.env.get("SLURM_NTASKS"), wanted.env.get("SLURM_NPROCS")) == (count, count)
+    assert slurm.srun(["prog"], "/work", ENV, GRID).wanted.env["SLURM_NTASKS"] == "1"
+
+
 def test_srun_and_salloc_outside_a_job_are_foreground_jobs():
     one = slurm.srun(["-n1", "-c", "2", "--mem=1G", "--pty", "--export=B=1", "prog", "-n", "4"], "/work", ENV, GRID)
     assert (one.wanted.argv, one.wanted.cpus, one.wanted.env["B"], one.wanted.inherit, one.terminal) == (

@@ -50,6 +50,8 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
     variables |= {"SLURM_GPUS_ON_NODE": str(gpus)} if gpus else {}
     variables |= {"SLURM_GPU_BIND": "none"} if slurm_options.unbinds_gpus(chosen) else {}
     variables |= {"SLURM_CPUS_PER_TASK": str(per_task)} if per_task else {}
+    is_counted = bool(per_gpu) or chosen.has("--ntasks") or chosen.has("--ntasks-per-node")
+    variables |= task_count(sum(tasks)) if is_counted else {}  # otherwise a step has one task on each of its own nodes
     variables |= {"SLURM_NTASKS_PER_NODE": chosen.get("--ntasks-per-node")} if chosen.has("--ntasks-per-node") else {}
     memory = None
     if (given := chosen.one_of(*_MEMORY)) is not None and (each := size_bytes(given.value, "m")):
@@ -69,6 +71,11 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
         "options": _smt_options(chosen, grid, has_cpus=is_limited),
     }
     return Resources(tasks, cpus, fields, variables)
+
+
+def task_count(count: int) -> dict[str, str]:
+    """Return the variables that hold a number of tasks."""
+    return {"SLURM_NTASKS": str(count), "SLURM_NPROCS": str(count)}
 
 
 def _smt_options(chosen: Chosen, grid: Grid, *, has_cpus: bool) -> dict[str, object]:

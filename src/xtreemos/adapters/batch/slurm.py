@@ -10,7 +10,7 @@ from typing import Final
 from xtreemos.adapters.batch import gridlines, hostlists, mail, slurm_options, words
 from xtreemos.adapters.batch.moments import slurm_at
 from xtreemos.adapters.batch.options import Chosen, number
-from xtreemos.adapters.batch.resources import Resources, resources_of
+from xtreemos.adapters.batch.resources import Resources, resources_of, task_count
 from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SBATCH_VARIABLES, SRUN
 from xtreemos.adapters.batch.words import NO_GRID, PARTITION, Grid, Order
 from xtreemos.aem.definition import prologue
@@ -211,13 +211,13 @@ def _signal(chosen: Chosen, wall_s: float | None) -> str:
 
 def _variables(need: Resources, name: str, folder: str, grid: Grid) -> dict[str, str | Word]:
     """Return what Slurm tells a job of itself. The hosts of a parallel job are its parts, whose names resolve in the job."""
-    nodes, tasks = str(len(need.tasks)), str(sum(need.tasks))
+    nodes = str(len(need.tasks))
     first, hosts = ("p0", f"p[0-{len(need.tasks) - 1}]") if len(need.tasks) > 1 else (Word("$XOS_NODE"),) * 2
     told: dict[str, str | Word] = {
         "SLURM_JOB_ID": Word("$_raw"), "SLURM_JOBID": Word("$_raw"), "SLURM_JOB_NAME": name, "SLURM_CLUSTER_NAME": Word("$XOS_VO"),
         "SLURM_SUBMIT_DIR": folder, "SLURM_SUBMIT_HOST": grid.host, "SLURM_JOB_USER": Word('"$USER"'), "SLURM_JOB_UID": Word("$(id -u)"),
         "SLURM_JOB_NODELIST": hosts, "SLURM_NODELIST": hosts, "SLURMD_NODENAME": first, "SLURM_JOB_NUM_NODES": nodes, "SLURM_NNODES": nodes,
-        "SLURM_NTASKS": tasks, "SLURM_NPROCS": tasks, "SLURM_TASKS_PER_NODE": hostlists.counts_text(need.tasks),
+        "SLURM_TASKS_PER_NODE": hostlists.counts_text(need.tasks),
         "SLURM_CPUS_ON_NODE": str(need.cpus[0]), "SLURM_JOB_CPUS_PER_NODE": hostlists.counts_text(need.cpus),
         "SLURM_NODEID": "0", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_GTIDS": "0", "SLURM_TASK_PID": Word("$$"),
         "SLURM_JOB_START_TIME": Word("$(date +%s)"), "XOS_BATCH_CWD": Word('"$PWD"'),
@@ -244,14 +244,14 @@ def _array_variables(tasks: str) -> dict[str, str | Word]:
 def _foreground(chosen: Chosen, name: str, folder: str, caller: Mapping[str, str], grid: Grid) -> Wanted:
     for given in chosen.uses("--begin", "--dependency"):
         raise UsageError(f"{given.name} is not possible on the grid: only jobs of sbatch wait for a time or for other jobs")
-    return _finished(_allocation(chosen, chosen.get("--job-name") or name, folder, caller, grid), caller)
+    return _allocation(chosen, chosen.get("--job-name") or name, folder, caller, grid)
 
 
 def salloc(arguments: Sequence[str], folder: str, caller: Mapping[str, str], grid: Grid = NO_GRID) -> Order:
     """Understand `salloc`: a foreground job that runs the command, or a shell, on its first node. Raises UsageError."""
     chosen = SALLOC.parse(arguments)
     job = _foreground(chosen, "".join(chosen.words[:1]).rpartition("/")[2] or "interactive", folder, caller, grid)
-    quiet = chosen.has("--quiet")
+    job, quiet = _finished(job, caller), chosen.has("--quiet")
     granted = "" if quiet else prologue.GRANTED
     return Order(replace(job, argv=chosen.words or ["bash"], setup=job.setup + granted), quiet=quiet, notes=chosen.notes())
 
@@ -267,6 +267,7 @@ def srun(arguments: Sequence[str], folder: str, caller: Mapping[str, str], grid:
     chosen.uses("--exact", "--overlap", "--preserve-env")  # the only step has the whole job
     step = [one.option.key + (f"={one.value}" if one.value else "") for one in chosen.uses(*_OF_STEP, "--distribution")]
     is_plain = not step and job.notes.get("tasks") == "1" and not chosen.has("--signal")
+    job = _finished(replace(job, env={**job.env, **task_count(1)}) if is_plain else job, caller)
     wanted = replace(job, argv=chosen.words if is_plain else ["srun", *step, "--", *chosen.words])
     quiet, terminal, test_only = (chosen.has(key) for key in ("--quiet", "--pty", "--test-only"))
     return Order(wanted, chosen.notes(), quiet=quiet, terminal=terminal, test_only=test_only)
