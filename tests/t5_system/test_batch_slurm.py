@@ -1,15 +1,19 @@
-"""The same sessions on Debian's Slurm and on the grid, and libraries that drive Slurm: the soak case `slurm`."""
+"""The same scripts and sessions on Debian's Slurm and on the grid, and libraries that drive Slurm: the soak case `slurm`."""
 
 from __future__ import annotations
 
+import difflib
 import gzip
+import os
 import re
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from kits.grid import ROOT
+from kits import slurm_scripts
+from kits.grid import ROOT, own_lab
 from xtreemos.adapters.batch.slurm_looking import SACCT, SCANCEL, SQUEUE
 from xtreemos.adapters.batch.slurm_nodes import SINFO
 from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SRUN
@@ -19,6 +23,16 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 SESSION_S = 200
+ON_SLURM = {"node": "login", "user": None}
+TUNE_SLURM = """
+echo MinJobAge=3600 >> /etc/slurm/slurm.conf
+echo SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=2 >> /etc/slurm/slurm.conf
+sed -i 's/ DefaultTime=.*//' /etc/slurm/slurm.conf
+scontrol reconfigure
+"""
+"""Slurm is to remember ended jobs, start jobs promptly, and like the grid have no default time limit."""
+BATCH_PATH = "export PATH=$(xos batch path):$PATH"
+FRESH_FOLDER = "rm -rf ~/batch && mkdir ~/batch && cd ~/batch"
 SITE = ROOT / "build" / "slurm-clients" / "site"
 HELPERS = r"""
 job() { cat > s.sh; rm -f out; sbatch --parsable -W -o out "$@" s.sh > id; echo "exit $?"; cat out; }
@@ -113,33 +127,51 @@ job -t 2 -e err --signal=B:USR1@110 <<< $'#!/bin/sh\n. ./waits'
 
 
 @pytest.fixture(scope="module")
-def real(tmp_path_factory):
-    """Run a session on a Slurm of two nodes, in namespaces of its own."""
-    from peers.slurm import Slurm  # bench/ is on the path only in the soak
-
-    work, cluster = tmp_path_factory.mktemp("slurm"), Slurm(tuned=True, nodes=2)
-
-    def run(session: str) -> subprocess.Popen[str]:
-        argv = ["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-c", f"cd {tmp_path_factory.mktemp('session')}\n{session}"]
-        quiet = subprocess.DEVNULL
-        return subprocess.Popen(cluster.box.inside(argv), stdin=quiet, stdout=subprocess.PIPE, stderr=quiet, text=True)
-
-    try:
-        cluster.open(work, None)
-        yield run
-    finally:
-        cluster.close()
+def grid():
+    """Two nodes, and beside them a Slurm of two nodes."""
+    with own_lab(f"slurm-{os.getpid()}", "--nodes", "2", "--core", "1", "--with", "slurm", timeout_s=300) as one:
+        one.out(TUNE_SLURM, node="login", user="root")
+        yield one
 
 
 def on_grid(grid, session: str) -> subprocess.CompletedProcess[bytes]:
-    start = "export PATH=$(xos batch path):$PATH\nrm -rf ~/batch && mkdir ~/batch && cd ~/batch"
-    return grid.sh(f"{start}\n{session}", timeout_s=SESSION_S)
+    return grid.sh(f"{BATCH_PATH}\n{FRESH_FOLDER}\n{session}", timeout_s=SESSION_S)
+
+
+@pytest.fixture(scope="module")
+def results(grid, request):
+    """The results of the selected scripts on Slurm and on the grid. All run at the same time."""
+    selected = [item.callspec.params["script"] for item in request.session.items if "results" in item.fixturenames]
+
+    def run(start: str, *, is_slurm: bool, **where) -> dict[str, slurm_scripts.Result]:
+        def shell(text: str, stdin: bytes) -> bytes:
+            done = grid.sh(f"{start}\n{text}", stdin=stdin, timeout_s=slurm_scripts.RUN_S + 100, **where)
+            assert done.returncode == 0, done.stderr.decode()
+            return done.stdout
+
+        return slurm_scripts.run(selected, shell, is_slurm=is_slurm)
+
+    with ThreadPoolExecutor() as pool:
+        real = pool.submit(run, "", is_slurm=True, **ON_SLURM)
+        ours = run(BATCH_PATH, is_slurm=False)
+        return real.result(), ours
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("script", slurm_scripts.SCRIPTS, ids=lambda script: script.name)
+def test_a_script_has_the_results_that_it_has_on_slurm(results, script):
+    real, ours = (side[script.name] for side in results)
+    seen = [f"#{line[0].replace(' ', '=')} {line[2:]}" for line in difflib.ndiff(real.lines, ours.lines) if line[0] != "?"]
+    report = "\n".join([f"{script.name} gave:", *seen, "Slurm said:", real.remarks, "The grid said:", ours.remarks])
+    assert (real.lines, ours.lines) == (script.on_slurm, script.on_grid), report
 
 
 @pytest.mark.parametrize("name", SESSIONS)
-def test_a_session_prints_what_it_prints_on_slurm(real, grid, name):
-    slurm, done = real(HELPERS + SESSIONS[name]), on_grid(grid, HELPERS + SESSIONS[name])
-    expected = slurm.communicate(timeout=SESSION_S)[0]
+def test_a_session_prints_what_it_prints_on_slurm(grid, name):
+    with ThreadPoolExecutor() as pool:
+        slurm = pool.submit(grid.sh, f"{FRESH_FOLDER}\n{HELPERS}{SESSIONS[name]}", timeout_s=SESSION_S, **ON_SLURM)
+        done = on_grid(grid, HELPERS + SESSIONS[name])
+    expected = slurm.result().stdout.decode()
     assert expected.count("\n") >= 5
     assert done.stdout.decode() == expected, done.stderr.decode()
 

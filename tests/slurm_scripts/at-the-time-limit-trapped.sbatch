@@ -1,0 +1,13 @@
+#!/bin/bash
+#SBATCH --time=1 -o out -e .err
+# Differs: Time between SIGTERM and SIGKILL
+trap 'echo saving; sleep 15; echo saved; exit 0' TERM
+sleep 300 &
+wait
+
+#= $ Submitted batch job ID
+#= $ exit 0
+#- job job.sh TIMEOUT 0:0
+#+ job job.sh TIMEOUT 0:9
+#= out: saving
+#- out: saved

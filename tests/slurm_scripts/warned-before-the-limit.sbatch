@@ -1,0 +1,11 @@
+#!/bin/bash
+#SBATCH --time=3 --signal=B:USR1@160
+trap 'echo "state saved"; kill $!; exit 0' USR1
+sleep 170 &
+wait
+echo "not warned"
+
+#= $ Submitted batch job ID
+#= $ exit 0
+#= job job.sh COMPLETED 0:0
+#= slurm-ID.out: state saved
