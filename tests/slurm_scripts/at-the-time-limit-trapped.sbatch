@@ -5,7 +5,10 @@ trap 'echo saving; sleep 15; echo saved; exit 0' TERM
 sleep 300 &
 wait
 
+#> sbatch -W job.sh; grep slurmstepd .err
+
 #= $ Submitted batch job ID
+#= $ slurmstepd: error: *** JOB ID ON HOST CANCELLED AT TIME DUE TO TIME LIMIT ***
 #= $ exit 0
 #- job job.sh TIMEOUT 0:0
 #+ job job.sh TIMEOUT 0:9

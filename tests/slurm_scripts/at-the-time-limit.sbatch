@@ -1,5 +1,5 @@
 #!/bin/bash
-#SBATCH --time=1 -o out -e err
+#SBATCH --time=1 -o out -e .err
 echo started
 exec sleep 300
 
@@ -10,6 +10,5 @@ exec sleep 300
 #= $ exit 0
 #= job job.sh TIMEOUT 0:15
 #= job next COMPLETED 0:0
-#= err: slurmstepd: error: *** JOB ID ON HOST CANCELLED AT TIME DUE TO TIME LIMIT ***
 #= next.out: continued
 #= out: started
