@@ -2,7 +2,7 @@
 #SBATCH -J curious -t 30 -c 2
 squeue -h -j "$SLURM_JOB_ID" -o '%j %T %l %C %D'
 squeue -h -j "$SLURM_JOB_ID" -o %L | grep -cE '^(2[0-9]|30):[0-9]{2}$'
-squeue -h -u "$USER" -n curious -o %i | grep -cx "$SLURM_JOB_ID"
+squeue -h -u "$USER" -n curious -o %i 2>/dev/null | grep -cx "$SLURM_JOB_ID"
 
 #= $ Submitted batch job ID
 #= $ exit 0

@@ -2,8 +2,7 @@
 #SBATCH --time=1 -o out -e .err
 # Differs: Time between SIGTERM and SIGKILL
 trap 'echo saving; sleep 15; echo saved; exit 0' TERM
-sleep 300 &
-wait
+while :; do sleep 0.2; done
 
 #> sbatch -W job.sh; grep slurmstepd .err
 
