@@ -26,8 +26,6 @@ BEGIN_S_MAX = 14 * 24 * 3600.0
 PAIRED_MAX = 16
 NAMES_MAX = 64
 NAME_CHARS_MAX = 256
-OWN_NAME = ""
-"""Among `Course.names`: the name of the waiting job itself."""
 PRIORITY_MAX = (1 << 31) - 1
 """A priority lies between the negative of this and this, which covers the range of Slurm's `--nice`."""
 
@@ -110,7 +108,7 @@ class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     priority: Priority = 0
     """These two are only the first values of the same fields of `Row`."""
     names: list[str] = []
-    """Shell patterns, or OWN_NAME. It waits until the user's earlier jobs with such names have ended, in any way."""
+    """Shell patterns, or `labels.OWN_NAME`. It waits until the user's earlier jobs with such names have ended, in any way."""
 
     def __post_init__(self) -> None:
         if self.told and self.origins:

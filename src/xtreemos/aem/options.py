@@ -53,6 +53,7 @@ _ABBREVIATIONS = {
         "--share": "--sh",
         "--within": "--w",
     },
+    "xos ps": {"--vo": "--v"},
     "xos reserve": {"--at": "--a"},
 }
 """The shortest abbreviation that a release accepted for an option, where a later option has made it ambiguous."""

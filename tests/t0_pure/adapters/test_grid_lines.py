@@ -16,7 +16,7 @@ from xtreemos.aem.definition.legacy import definition_of, judged_program
 from xtreemos.aem.jobspec import RETRY_MAX, Input
 from xtreemos.errors import NoMail, UsageError
 from xtreemos.jobs.client import submission_of
-from xtreemos.jobs.model import SCRIPT_VARIABLE
+from xtreemos.jobs.model import SCRIPT_VARIABLE, Job, State
 from xtreemos.vo.model import DefaultLimits
 
 SYSTEMS = [slurm.sbatch, pbs.qsub, gridengine.qsub]
@@ -99,11 +99,11 @@ def test_the_manual_lists_the_options_of_the_line(request):
 
 def test_ignored_options_take_the_last_line(capsys):
     class Jobs:
-        def submit(self, wanted, warn):
+        def submit_jobs(self, wanted, warn):
             if "notify" in wanted.options:
                 raise NoMail("the VO sends no mail")
             warn("no node can take the job")
-            return ["jaaaaaaaaaaaa"]
+            return [Job("jaaaaaaaaaaaa", State.WAITING, wanted.label)]
 
     call = commands.Call.__new__(commands.Call)
     call.name, call.jobs = "sbatch", Jobs()

@@ -11,8 +11,8 @@ from xtreemos.adapters.batch import commands, gridengine, slurm_looking, slurm_n
 from xtreemos.aem import interactive
 from xtreemos.aem.agent.children import Kin
 from xtreemos.aem.agent.runs.submission.detached import Detached
-from xtreemos.aem.course import OWN_NAME, Course
-from xtreemos.aem.definition.labels import after_name, awaited_name
+from xtreemos.aem.course import Course
+from xtreemos.aem.definition.labels import OWN_NAME, after_name, awaited_name
 from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, JobSpec, Part
 from xtreemos.aem.manager import control, model
@@ -196,7 +196,7 @@ def test_an_older_agent_gets_ids_in_place_of_a_name(monkeypatch, tmp_path):
     (tmp_path / "refusal").write_text(refusal + "\n")
     front = tmp_path / "xos"
     front.write_text(
-        f'#!/bin/sh\ncase "$*" in\nps*) echo \'{rows}\';;\n*singleton*) cat {tmp_path}/refusal >&2; exit 2;;\n*) echo "$*";;\nesac\n'
+        f'#!/bin/sh\ncase "$*" in\nps*) echo \'{rows}\';;\n*singleton*) cat {tmp_path}/refusal >&2; exit 2;;\n*) printf "%s\\n" "$@";;\nesac\n'
     )
     front.chmod(0o755)
     monkeypatch.setattr(client, "xos_path", lambda: str(front))

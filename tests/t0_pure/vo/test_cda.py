@@ -733,7 +733,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
     async def scene():
         await world.member()
         alice = world.caller(await world.login())
-        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None, "keep_s": None, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None}
+        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None, "keep_s": None, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None, "chain_s": None}
         with pytest.raises(NotAllowed):
             await world.cda.call("set_settings", alice, {"lost_after_s": 900.0})
         with pytest.raises(NotAllowed):
@@ -748,7 +748,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
         await world.cda.call("set_settings", ROOT, {"keep_s": 60.0})
         return await world.cda.call("settings", alice, {})
 
-    assert run(scene()) == {"lost_after_s": 900.0, "keep_s": 60.0, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None}
+    assert run(scene()) == {"lost_after_s": 900.0, "keep_s": 60.0, "catalogue": "", "preempt_s": None, "oldest_release": "", "has_no_older_nodes": False, "half_life_s": None, "chain_s": None}
 
 
 def test_administrators_set_shares_of_members_and_groups_and_the_audit_has_them(world):

@@ -9,10 +9,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from urllib.parse import quote, unquote
 
-from xtreemos.aem.course import OWN_NAME
 from xtreemos.aem.definition.wrappers import EVALUATE
 from xtreemos.errors import UsageError
-from xtreemos.names import ARRAY_TASKS_MAX, NUMBERS_NOTE, numbers_in
+from xtreemos.names import ARRAY_TASKS_MAX
 
 BATCH_SYSTEMS = ("slurm", "pbs", "sge")
 """The kinds of job that `sbatch` and `qsub` submit."""
@@ -26,6 +25,8 @@ NUMBERED_KINDS = frozenset({"slurm", "srun", "pbs", "sge", "drmaa"})
 """The interfaces that know jobs by numbers."""
 LABEL_NOTE = "label"
 """The note in which a parallel job keeps its label, because its command line begins with that of its driver."""
+OWN_NAME = ""
+"""Among `Course.names`: the name of the waiting job itself."""
 SINGLETON = "singleton"
 _BY_NAME = "name="
 
@@ -62,6 +63,8 @@ class Label:
 
 def numbers_of(notes: Mapping[str, str], command: str) -> range:
     """Return the short numbers of a job's submission. Nodes report no notes of a foreground job, so its label has the number."""
+    from xtreemos.names import NUMBERS_NOTE, numbers_in  # an agent of release 0.4 imports this module late, and lacks them
+
     found = None if notes else _LABEL.fullmatch(command)
     return numbers_in({NUMBERS_NOTE: found["number"] or ""} if found else notes)
 

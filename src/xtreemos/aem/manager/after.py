@@ -19,8 +19,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from xtreemos.aem import verdict
-from xtreemos.aem.course import OWN_NAME, Condition, Course, When
-from xtreemos.aem.definition.labels import LABEL_NOTE, Label, is_awaited
+from xtreemos.aem.course import Condition, Course, When
+from xtreemos.aem.definition.labels import LABEL_NOTE, OWN_NAME, Label, is_awaited
 from xtreemos.aem.manager.model import Row, State, has_failed
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.manager.sites.wire import Progress

@@ -8,7 +8,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos import names
 from xtreemos.aem import keep
-from xtreemos.aem.course import AFTER_MAX, OWN_NAME, Course, FlowStep
+from xtreemos.aem.course import AFTER_MAX, Course, FlowStep
+from xtreemos.aem.definition.labels import OWN_NAME
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model, signed
 from xtreemos.aem.manager.events import Answered, AnswerUser, Asked, Reported, SendOrders, Settle, Submitted
