@@ -15,7 +15,9 @@ pytestmark = pytest.mark.root
 SITE = "/usr/src"
 FOLDERS = f"/var/lib/owners /var/cache/owners /etc/owners {SITE}/owners {SITE}/fuse/owners"
 MOUNT = f"""
-    set -e; mount -t tmpfs -o mode=755 site {SITE}; cd {SITE}; mkdir fuse; touch file socket
+    set -e; mount -t tmpfs -o mode=755 site {SITE}; cd {SITE}; mkdir fuse private; touch file socket
+    echo secret | tee key >private/key; mount --bind /dev/null key
+    exec 7<>/dev/fuse; mount -i -t fuse -o fd=7,rootmode=40000,user_id=1000,group_id=1000 private {SITE}/private; exec 7>&-
     echo bound >.file; mount --bind .file file
     PYTHONPATH={ROOT}/tests exec {sys.executable} -m kits.fuse.serve {SITE}/fuse
 """
@@ -102,10 +104,16 @@ def test_a_mounted_file_is_shown_and_a_mounted_socket_is_not(site):
         site.out(f"mount --bind /etc/owners/socket {SITE}/socket", user=None)
         try:
             assert (
-                site.out(f"xos run --node n1 -- sh -c 'cat {SITE}/file; stat -c %F {SITE}/socket'") == "bound\nregular empty file\n"
+                site.out(f"xos run --node n1 -- sh -c 'cat {SITE}/file; stat -c %F {SITE}/socket'")
+                == "bound\ncharacter special file\n"
             )
         finally:
             site.out(f"umount {SITE}/socket", user=None)
+
+
+@pytest.mark.guard
+def test_a_mount_without_an_overlay_still_hides_what_it_covers(site):
+    assert site.out(f"xos run --node n1 -- sh -c 'cat {SITE}/key && ls -A {SITE}/private'") == ""
 
 
 def test_a_job_in_a_used_sandbox_sees_the_current_files(site):

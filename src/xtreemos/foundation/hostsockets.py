@@ -10,7 +10,6 @@ each system folder, and no socket or FIFO in there leads to the host, whenever i
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import os
@@ -41,6 +40,13 @@ _AT_FDCWD, _CLOEXEC, _NO_FOLLOW, _NO_AUTOMOUNT = -100, 1, 2, 4
 Finding = Way | str | None
 """How jobs see a place, or why it gets no overlay; None if it does not exist."""
 
+
+class UnsafePath(str):
+    """Why a place gets no overlay, if its path is not fit for a mask either. Jobs see what such a mount covers."""
+
+    __slots__ = ()
+
+
 _syscall = ctypes.CDLL(None, use_errno=True).syscall
 
 
@@ -55,15 +61,29 @@ def _is_in(path: str, folder: str) -> bool:
 
 
 def places_of(folders: Collection[str], mounts: Iterable[MountRow], own: Collection[str]) -> dict[str, MountRow | None]:
-    """Return the folders and the mounts in them, each with its uppermost mount. The node's `own` folders are left out. Pure."""
-    shown = (row for row in mounts if any(_is_in(row.place, folder) for folder in folders))
-    return dict.fromkeys(folders) | {row.place: row for row in shown if not any(_is_in(row.place, folder) for folder in own)}
+    """Return the folders and the mounts in them, each with its uppermost mount. Pure.
+
+    Left out are the node's `own` folders, covered mounts, and those below a mount that must not be asked.
+    """
+    rows = {row.id: row for row in mounts if any(_is_in(row.place, folder) for folder in folders)}
+    taken = {(row.parent, row.place) for row in rows.values()}
+
+    def is_hidden(row: MountRow | None) -> bool:
+        while row is not None:
+            if any((row.parent, str(folder)) in taken for folder in Path(row.place).parents):
+                return True
+            row = rows.get(row.parent)
+        return False
+
+    shown = {row.place: row for row in rows.values() if not is_hidden(row) and not any(_is_in(row.place, one) for one in own)}
+    closed = tuple(f"{place}/" for place, row in shown.items() if isinstance(by_its_row(row), str))
+    return dict.fromkeys(folders) | {place: row for place, row in shown.items() if not place.startswith(closed)}
 
 
 def by_its_row(row: MountRow) -> Finding:
     """Return the finding about a mount that must not be asked, and None for the others. Pure."""
     if not row.place.isprintable() or not set(row.place).isdisjoint(',:\\"'):
-        return "its path cannot be an option of a mount"
+        return UnsafePath("its path cannot be an option of a mount")
     if row.kind == "autofs":
         return Way.EMPTY
     # An overlay reads with root's rights, so it would open a private mount to everybody. A user's server could stall each start.
@@ -72,13 +92,23 @@ def by_its_row(row: MountRow) -> Finding:
     return None
 
 
-def examine(place: str, empty: str, fixed: Collection[str]) -> Finding:
+def examine(place: str, empty: str, fixed: Collection[str], row: MountRow | None = None) -> Finding:
     """Try to make an overlay of a place, without mounting it. `fixed`: paths that cannot be renamed. Blocks while a server is down."""
+    known = None if row is None else by_its_row(row)
+    try:
+        if movable := _movable_above(place, fixed):
+            return UnsafePath(f"a user other than root can rename {movable}")
+        if isinstance(known, str) and _is_open(Path(place).parent):  # its user could unmount it, and put a link there
+            return UnsafePath(known)
+    except OSError as error:
+        return None if error.errno in (errno.ENOENT, errno.ENOTDIR) else UnsafePath(error.strerror)
+    return known or _try_overlay(place, empty)
+
+
+def _try_overlay(place: str, empty: str) -> Finding:
     try:
         if os.path.realpath(place) != place:  # a later mount covers it
             return None
-        if movable := _movable_above(place, fixed):
-            return f"a user other than root can rename {movable}"
         if stat.S_ISREG(mode := os.lstat(place).st_mode):
             return Way.BIND
         if not stat.S_ISDIR(mode):
@@ -99,11 +129,15 @@ def examine(place: str, empty: str, fixed: Collection[str]) -> Finding:
 def _movable_above(place: str, fixed: Collection[str]) -> str:
     """Return a directory on the way to a mount that a user could replace with a link, which crun would follow as root; or ""."""
     for folder in Path(place).parents:
-        if str(folder) not in fixed and any(_is_in(str(folder), one) for one in fixed):
-            status = folder.parent.stat()
-            if status.st_uid or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                return str(folder)
+        if str(folder) not in fixed and any(_is_in(str(folder), one) for one in fixed) and _is_open(folder.parent):
+            return str(folder)
     return ""
+
+
+def _is_open(folder: Path) -> bool:
+    """Tell whether a user other than root may change a directory."""
+    status = folder.stat()
+    return bool(status.st_uid or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
 
 
 def plan(findings: Mapping[str, Finding], exists: Callable[[str], bool]) -> tuple[tuple[str, Way], ...]:
@@ -111,41 +145,46 @@ def plan(findings: Mapping[str, Finding], exists: Callable[[str], bool]) -> tupl
     ways: dict[str, Way] = {}
     for place, finding in sorted(findings.items()):
         outer = next((str(folder) for folder in Path(place).parents if str(folder) in findings), None)
-        if outer is not None and outer not in ways:  # its mount point is missing
+        if outer is not None and ways.get(outer, Way.MASK) is Way.MASK:  # its mount point is missing
             continue
         if isinstance(finding, Way):
             ways[place] = finding
         elif finding == SILENT:
             ways |= {place: Way.OVERLAY} if place in ESSENTIAL else {}
-        elif finding:
-            ways |= {folder: Way.BIND for folder in FALLBACK if _is_in(folder, place) and exists(folder)}
+        elif finding and (kept := [folder for folder in FALLBACK if _is_in(folder, place) and exists(folder)]):
+            ways |= dict.fromkeys(kept, Way.BIND)
+        elif finding and outer is not None and not isinstance(finding, UnsafePath):  # the owner may be hiding what it covers
+            ways[place] = Way.MASK
     return tuple(sorted(ways.items()))
 
 
-def drop_caches(pid: int, only: Collection[str] | None = None) -> None:
-    """Make the overlays in the sandbox of a process forget all files that are not in use. Blocks while a server is down.
+def overlays_of(pid: int) -> list[str]:
+    """Return the places of the system's overlays in the sandbox of a process, which may have ended. Never blocks."""
+    try:
+        rows = mount_rows("\n".join(line for line in mount_list(Path(f"/proc/{pid}")).split("\n") if " - overlay " in line))
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+    return [row.place for row in rows if row.options.startswith("ro,") and any(_is_in(row.place, one) for one in SYSTEM)]
+
+
+def drop_caches(pid: int) -> None:
+    """Call `drop_cache` for each overlay in the sandbox of a process."""
+    for place in overlays_of(pid):
+        drop_cache(pid, place)
+
+
+def drop_cache(pid: int, place: str) -> None:
+    """Make an overlay in the sandbox of a process forget all files that are not in use. Blocks while its server is down.
 
     The kernel drops a file system's unused directory entries before it reconfigures it. The request is empty, and so changes nothing
     else; overlayfs takes it for one to become writable, and refuses it.
 
-    Args:
-        pid: a process in the sandbox. It may have ended.
-        only: the places of the overlays; None for all.
     Source: `reconfigure_super` in Linux's fs/super.c.
     """
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        rows = mount_rows("\n".join(line for line in mount_list(Path(f"/proc/{pid}")).split("\n") if " - overlay " in line))
-        for row in rows:
-            if row.options.startswith("ro,") and (row.place in only if only else any(_is_in(row.place, one) for one in SYSTEM)):
-                _reconfigure(f"/proc/{pid}/root{row.place}")
-
-
-def _reconfigure(path: str) -> None:
+    path = os.fsencode(f"/proc/{pid}/root{place}")
     try:
-        with open(
-            _call(_FSPICK, _AT_FDCWD, os.fsencode(path), _CLOEXEC | _NO_FOLLOW | _NO_AUTOMOUNT), "rb", buffering=0
-        ) as context:
+        with open(_call(_FSPICK, _AT_FDCWD, path, _CLOEXEC | _NO_FOLLOW | _NO_AUTOMOUNT), "rb", buffering=0) as context:
             _call(_FSCONFIG, context.fileno(), _RECONFIGURE, None, None, 0)
     except OSError as error:
-        if error.errno not in (errno.EROFS, errno.ENOENT):  # ENOENT: a mask covers it
+        if error.errno not in (errno.EROFS, errno.ENOENT, errno.ESRCH):  # a mask covers it, or the process has ended
             raise

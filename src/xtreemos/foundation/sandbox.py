@@ -76,6 +76,8 @@ class Way(enum.Enum):
     BIND = enum.auto()
     EMPTY = enum.auto()
     """A directory that holds only the mount points of the mounts below it."""
+    MASK = enum.auto()
+    """An empty directory or /dev/null, whichever fits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,8 +218,12 @@ def _system_mounts(system: SystemTree) -> list[dict[str, Any]]:
         return [
             mount("bind", path, *recursive, source=path) if path in SOFTWARE else bind(path, path) for path in system.of_machine
         ]
+    return [_system_mount(path, way, system.empty) for path, way in _shown_ways(system) if way is not Way.MASK]
+
+
+def _shown_ways(system: SystemTree) -> list[tuple[str, Way]]:
     shown = tuple(f"{folder}/" for folder in system.of_machine)
-    return [_system_mount(path, way, system.empty) for path, way in system.ways if f"{path}/".startswith(shown)]
+    return [(path, way) for path, way in system.ways if f"{path}/".startswith(shown)]
 
 
 def _system_mount(path: str, way: Way, empty: str) -> dict[str, Any]:
@@ -354,6 +360,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
     network = {"type": "network", "path": spec.netns} if spec.netns else {"type": "network"}
     spaces: list[dict[str, str]] = [{"type": kind} for kind in ("pid", "mount", "ipc", "uts", "cgroup")]
     spaces = [space | {"path": path} if (path := dict(spec.beside).get(space["type"])) else space for space in spaces]
+    hidden = [*spec.hidden, *(path for path, way in _shown_ways(spec.system) if way is Way.MASK)]
     config = {
         "ociVersion": "1.0.0",
         "process": {
@@ -380,7 +387,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             ],
             "resources": {"devices": _device_filter(spec.system.devices)},
             "cgroupsPath": spec.cgroup_path,
-            "maskedPaths": [*(path for path in _MASKED if not (spec.containers and path.startswith("/proc/"))), *spec.hidden],
+            "maskedPaths": [*(path for path in _MASKED if not (spec.containers and path.startswith("/proc/"))), *hidden],
             "readonlyPaths": [] if spec.containers else list(_READ_ONLY),
             "seccomp": seccomp_profile(MACHINE, containers=spec.containers),
         },
