@@ -59,6 +59,18 @@ while not os.path.exists("go"):
     time.sleep(0.05)
 print(*(file.read().strip() + one[:].decode().strip() for file, one in zip(files, mapped)))
 """
+WATCH = """
+import ctypes, os, sys, time
+libc = ctypes.CDLL(None)
+watches = libc.inotify_init()
+assert all(libc.inotify_add_watch(watches, path.encode(), 0x20) > 0 for path in sys.argv[1:])  # IN_OPEN
+print(os.environ["XOS_JOB"], file=open("job", "w"), flush=True)
+while not os.path.exists("go"):
+    time.sleep(0.05)
+for path in sys.argv[1:]:
+    os.close(os.open(path, os.O_RDONLY))
+    print(int.from_bytes(os.read(watches, 4096)[:4], sys.byteorder))
+"""
 
 
 @contextlib.contextmanager
@@ -160,3 +172,27 @@ def test_a_job_with_open_and_with_replaced_system_files_is_saved_and_restored(si
         xos checkpoint --remove $saved >&2; rm ~/holder
     """
     assert run(site, script).split() == [*["datadata"] * 5, "boundbound", "oldold"]
+
+
+def test_a_job_that_watches_system_files_is_saved_and_restored_on_another_node(site):
+    """The overlays' caches are dropped before the save. The lab's own /etc is an overlay, so CRIU has to search that one."""
+    paths = "/usr/share/doc /usr/bin/env /etc/debian_version /usr"
+    start = f"xos sub --node n1 -- /usr/bin/python3 -c {shlex.quote(WATCH)} {paths} >/dev/null; job_of; pwd"
+    job, folder = run(site, start).split()
+    drop = "import sys; from xtreemos.foundation.hostsockets import drop_caches; drop_caches(int(sys.argv[1]))"
+    site.out(f"{sys.executable} -c '{drop}' $(pgrep -nf '^/usr/bin/python3 .*inotify_init')", user=None)
+    script = f"""
+        saved=$(xos checkpoint {job}); touch {folder}/go; xos wait {job}
+        again=$(xos restart --node n2 $saved); xos wait $again; xos logs $again 2>&1 | grep -v 'resumes from'
+        xos checkpoint --remove $saved >&2
+    """
+    assert run(site, script).split() == ["1", "2", "3", "4"]
+
+
+def test_a_job_that_watches_a_replaced_system_file_is_not_saved_and_is_told_why(site):
+    replace(site, "old", f"{SITE}/watched")
+    job = run(site, f"xos sub --node n1 -- /usr/bin/python3 -c {shlex.quote(WATCH)} {SITE}/watched >/dev/null; job_of").strip()
+    replace(site, "new", f"{SITE}/watched")
+    refused = site.sh(f"xos checkpoint {job}")
+    site.out(f"xos kill {job}")
+    assert b"runs on where it is: it has an inotify watch" in refused.stderr

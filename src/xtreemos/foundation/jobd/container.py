@@ -165,6 +165,8 @@ def criu_complaint(log: Iterable[str]) -> str:
     """Why CRIU gave up, in its own words: the first of its errors, as the others follow from it. "" if it said nothing."""
     for line in log:
         _before, found, said = line.partition("Error (")
+        if found and "Can't dump that handle" in said:
+            return "it has an inotify watch on a file whose path cannot be found, such as a system file that was replaced"
         if found:
             return "".join(filter(str.isprintable, said.partition("): ")[2].strip()[:300]))
     return ""

@@ -6,6 +6,10 @@
  * Files of the grid. When another machine changes a folder, the kernel forgets its names, and /proc calls what is open in it "(deleted)". With
  * CRIU_JOB_ROOT set to the job's root, CRIU is told the plain name if that still leads to the same file.
  *
+ * Watches on system files. CRIU finds the path of an inotify watch by opening its file handle, which the job's overlays refuse. The handle
+ * contains that of the machine's own file, so that one is opened to find the path. The mount option nfs_export is no substitute: once an
+ * overlay's cache is dropped, it yields files without a path, and CRIU then writes a checkpoint that it cannot restore.
+ *
  * Root squashing. An NFS server treats root as nobody. With CRIU_JOB_IDS set to "UID GID GROUP...", a refused stat or read-only open is
  * repeated with these ids.
  *
@@ -22,8 +26,10 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <ftw.h>
 #include <limits.h>
 #include <linux/capability.h>
+#include <linux/magic.h>
 #include <linux/major.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -75,6 +81,8 @@ static int read_limit(long pid, long resource, struct rlimit64 *into)
     return found;
 }
 
+static int open_in_overlay(int overlay, const struct file_handle *handle);
+
 long syscall(long number, ...)
 {
     long a[6];
@@ -89,6 +97,7 @@ long syscall(long number, ...)
     int why = errno;
     if (number == SYS_prlimit64 && why == EPERM && !a[2] && a[3] && a[1] >= 0 && a[1] < (long)(sizeof NAMES / sizeof *NAMES)
         && read_limit(a[0], a[1], (struct rlimit64 *)a[3])) return 0;
+    if (number == SYS_open_by_handle_at && (result = open_in_overlay((int)a[0], (struct file_handle *)a[1])) >= 0) return result;
     errno = why;
     return -1;
 }
@@ -247,6 +256,79 @@ ssize_t readlinkat(int folder, const char *link, char *name, size_t room)
 ssize_t readlink(const char *link, char *name, size_t room)
 {
     return readlinkat(AT_FDCWD, link, name, room);
+}
+
+/* ---- watches on system files ---- */
+
+/* The layout is `struct ovl_fh` in Linux's fs/overlayfs/overlayfs.h. HANDLE_FID is AT_HANDLE_FID, which headers before Linux 6.5 lack. */
+enum { OVERLAY_HANDLE = 0xf8, LOWER_TYPE_AT = 7, LOWER_HANDLE_AT = 24, HANDLE_FID = 0x200 };
+union handle { struct file_handle head; char room[sizeof(struct file_handle) + MAX_HANDLE_SZ]; };
+
+/* Write the path of `fd` to `path`, which has PATH_MAX bytes. Return whether that worked. */
+static int path_of(int fd, char *path)
+{
+    char link[32];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t length = syscall(SYS_readlinkat, AT_FDCWD, link, path, PATH_MAX - 1);
+    if (length > 0) path[length] = 0;
+    return length > 0;
+}
+
+/* Find the path of the file below an overlay's handle. The overlay shows the machine's directory with the same path. */
+static int find_lower(int overlay, const struct file_handle *handle, char *path)
+{
+    if (handle->handle_type != OVERLAY_HANDLE || handle->handle_bytes <= LOWER_HANDLE_AT) return 0;
+    union handle lower = {.head = {.handle_bytes = handle->handle_bytes - LOWER_HANDLE_AT, .handle_type = handle->f_handle[LOWER_TYPE_AT]}};
+    memcpy(lower.room + sizeof lower.head, handle->f_handle + LOWER_HANDLE_AT, lower.head.handle_bytes);
+    int folder = path_of(overlay, path) ? open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC) : -1;
+    if (folder < 0) return 0;
+    int fd = open_by_handle_at(folder, &lower.head, O_PATH | O_CLOEXEC), is_found = fd >= 0 && path_of(fd, path);
+    if (fd >= 0) close(fd);
+    close(folder);
+    return is_found;
+}
+
+/* Return an O_PATH descriptor of the file at `path` if it has this handle, or -1. */
+static int open_matching(const char *path, const struct file_handle *handle)
+{
+    union handle found = {.head.handle_bytes = MAX_HANDLE_SZ};
+    int mount, fd = open(path, O_PATH | O_NOFOLLOW | O_CLOEXEC);
+    if (fd < 0) return -1;
+    if (!name_to_handle_at(fd, "", &found.head, &mount, AT_EMPTY_PATH | HANDLE_FID)
+        && !memcmp(&found, handle, sizeof *handle + handle->handle_bytes)) return fd;
+    close(fd);
+    return -1;
+}
+
+enum { SEARCHED_MAX = 200000, SEARCH_FDS = 16 }; /* for all watches together, since the job is frozen meanwhile */
+static struct { const struct file_handle *handle; dev_t device; int fd, count; } search;
+
+static int visit(const char *path, const struct stat *status, int kind, struct FTW *place)
+{
+    if (++search.count > SEARCHED_MAX) return FTW_STOP;
+    if (!place->level) search.device = status->st_dev;
+    if (kind == FTW_D && status->st_dev != search.device) return FTW_SKIP_SUBTREE; /* another mount */
+    errno = 0;
+    search.fd = open_matching(path, search.handle);
+    return search.fd >= 0 || errno == EINVAL ? FTW_STOP : FTW_CONTINUE; /* EINVAL: the kernel lacks HANDLE_FID */
+}
+
+/* Return an O_PATH descriptor of the job's file with this handle, or -1 if no path leads to it any more. */
+static int open_in_overlay(int overlay, const struct file_handle *handle)
+{
+    char inner[PATH_MAX], path[2 * PATH_MAX];
+    const char *root = getenv("CRIU_JOB_ROOT");
+    struct statfs system;
+    if (!root || handle->handle_bytes > MAX_HANDLE_SZ || fstatfs(overlay, &system) || system.f_type != OVERLAYFS_SUPER_MAGIC) return -1;
+    int is_found = find_lower(overlay, handle, inner);
+    if (!is_found && !path_of(overlay, inner)) return -1;
+    snprintf(path, sizeof path, "%s%s", root, inner);
+    if (is_found) return open_matching(path, handle);
+    /* The machine's own file system opens no handles, as in a container. */
+    search.handle = handle;
+    search.fd = -1;
+    nftw(path, visit, SEARCH_FDS, FTW_PHYS | FTW_ACTIONRETVAL);
+    return search.fd;
 }
 
 /* ---- memory that the pager carries ---- */
