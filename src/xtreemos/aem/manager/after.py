@@ -150,16 +150,18 @@ class Gates:
         return gate.behind is not None
 
     def _ahead_of(self, own: Row, patterns: Sequence[str]) -> Iterator[_Submission]:
-        """A job that `--again` has revived keeps its rank. It also waits for later jobs that run, which cannot close a circle."""
+        """A job that `--again` has revived keeps its rank. It also waits for later jobs that wait at no gate, which cannot close a circle."""
         by_name, own_name = self._named[own.user], _name_of(own)
         names = [own_name] if list(patterns) == [OWN_NAME] else (name for name in by_name if is_awaited(name, patterns, own_name))
         for name in names:
             for (rank, _seq), one in by_name[name].items():
-                if rank < own.rank or (own.first_seq and rank > own.rank and any(map(self._has_left_queue, one.live))):
+                if rank < own.rank or (own.first_seq and rank > own.rank and any(map(self._has_passed, one.live))):
                     yield one
 
-    def _has_left_queue(self, job: str) -> bool:
-        return (row := self._row_of(job)) is not None and row.state is not State.QUEUED
+    def _has_passed(self, job: str) -> bool:
+        if (row := self._row_of(job)) is None:
+            return False
+        return (gate := self._gates.get(self._key(row))) is None or job not in gate.held
 
     def add(self, job: Job, course: Course) -> bool:
         """Take a job that has not ended; tell whether it waits here. One that was placed before has passed."""

@@ -150,6 +150,21 @@ def test_a_singleton_whose_other_dependency_has_failed_is_skipped_at_once():
     assert (vo.rows[last].skipped, placed(vo)) == (True, [running])
 
 
+@pytest.mark.parametrize("new_manager", [False, True])
+def test_a_repeated_singleton_does_not_run_beside_a_later_one_that_was_still_queued(new_manager):
+    vo = Vo()
+    first, second = vo.submit(names=[OWN_NAME]), vo.submit(names=[OWN_NAME], cpus=100)
+    vo.end(first, 1)
+    spec = msgspec.structs.replace(vo.records[first][0], course=Course(names=[OWN_NAME], replaces=1))
+    vo.records[first] = (spec, b"record")
+    vo.on(Submitted(3, "alice", first, b"record", spec))
+    assert (vo.rows[second].state, placed(vo)) == (State.QUEUED, [])
+    if new_manager:
+        vo.take_over()
+    vo.ask("kill", job=second, signal=9)
+    assert placed(vo) == [first]
+
+
 def test_a_repeated_singleton_waits_for_the_later_one_that_runs():
     vo = Vo()
     first, second = vo.submit(names=[OWN_NAME]), vo.submit(names=[OWN_NAME])
