@@ -15,7 +15,7 @@ from xtreemos.vo.desk import ADDRESS_FREE_ATTEMPTS, Desk
 from xtreemos.vo.errors import BadIdToken, LoginRefused, ProviderFailed, Replayed
 from xtreemos.vo.oidc import accounts
 from xtreemos.vo.oidc.client import Client, Tokens, client_refused
-from xtreemos.vo.oidc.model import CHECK_S, MARKER, WATCHED_S, Flow, Grant, Provider, Refresh, group_values, redirect_uri, vo_issuer
+from xtreemos.vo.oidc.model import CHECK_S, MARKER, Flow, Grant, Provider, Refresh, group_values, redirect_uri, vo_issuer, watched_s
 from xtreemos.vo.passwords import Attempts
 from xtreemos.vo.sealing import seal, unseal
 from xtreemos.vo.sessions import NoParams
@@ -153,13 +153,14 @@ class Flows:
     async def _conclude(self, caller: Caller, provider: Provider, flow: Flow, claims: dict[str, Any], token: str) -> dict[str, Any]:
         desk = self.desk
         user = await accounts.member_of(desk, provider, flow, claims)
+        settings = await desk.registry.settings.get("vo")
         grant = Grant(
             user=user.name,
             provider=provider.name,
             identity=user.password.removeprefix(MARKER),
             sealed=seal(desk, "refresh", Refresh(issuer=provider.issuer, token=token)),
             due_at=desk.now() + CHECK_S,
-            until=desk.now() + WATCHED_S,
+            until=desk.now() + watched_s(settings.record.chain_s if settings else None),
             confirmed_at=desk.now(),
         )
         ticket = await proving.make_ticket(desk, user)  # first, so that a check that deletes this grant also voids the ticket

@@ -19,12 +19,17 @@ OUTAGE_GRACE_S: Final = 7 * 86400
 """Replaces GRACE_S if an outage may have spoilt the token, or kept the member from logging in again."""
 OFFLINE: Final = "offline_access"
 WATCHED_S: Final = SESSION_S_MAX + JOB_S_MAX
-"""Nothing that was started after a log-in is valid for longer, so the checks stop then."""
+"""The checks stop so long after a log-in, unless chains live longer (`watched_s`)."""
 MARKER: Final = "!oidc:"
 GROUP_CLAIMS: Final = ("groups", "wlcg.groups", "entitlements", "eduperson_entitlement")
 GROUP_SCOPES: Final = ("profile", *GROUP_CLAIMS)
 """Requested by default, as far as the provider lists them."""
 NAMES_TRIED: Final = 50
+
+
+def watched_s(chain_s: float | None) -> int:
+    """Return for how long a member is checked after a log-in: until a chain that its last session begins has ended."""
+    return max(WATCHED_S, SESSION_S_MAX + int(chain_s or 0))
 
 
 class Provider(Record, frozen=True, kw_only=True):
