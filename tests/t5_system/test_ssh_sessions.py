@@ -126,8 +126,10 @@ def test_a_session_submits_jobs_that_survive_the_logout_and_has_only_a_jobs_righ
 
 def test_a_session_lists_reads_and_cancels_the_jobs_of_a_login_and_singletons_wait_for_them(grid, ssh):
     sbatch = "sbatch --parsable -J t5-one -o /dev/null"
-    number = grid.out(f"xos batch {sbatch} -w n1 --wrap 'sleep 1000'").strip()
-    ended = grid.out("j=$(xos sub --node n1 -- echo written) && xos wait $j && echo $j").strip()
+    number = grid.out(f"xos batch {sbatch} --wrap 'sleep 1000'").strip()
+    ended = grid.out(
+        "xos attr set --node n1 --for 5m t5=far >&2; j=$(xos sub --on attr.alice.t5==far -- echo written) && xos wait $j && echo $j"
+    ).strip()
     try:
         twins = f"{sbatch} -d singleton --wrap 'sleep 1000' & " * 2
         assert grid.out(ssh(f"xos logs {ended}; {{ {twins} wait; }} >/dev/null")) == "written\n"
@@ -142,7 +144,7 @@ def test_a_session_lists_reads_and_cancels_the_jobs_of_a_login_and_singletons_wa
 @pytest.mark.guard
 def test_a_session_says_that_confined_jobs_are_hidden_and_can_neither_read_nor_cancel_them(grid, ssh):
     grid.out("xos batch sbatch -J t5-away -o /dev/null -x n2 --wrap 'sleep 1000'")
-    job = grid.out("xos sub --on node==n1 -- echo secret").strip()
+    job = grid.out("xos sub --node n1 -- echo secret").strip()
     try:
         script = f"squeue -h -n t5-away; scancel -n t5-away; echo $?; xos logs {job}; echo $?; xos ps --json | grep -c t5-away"
         done = grid.sh(ssh(script))

@@ -31,11 +31,12 @@ class Confinement(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     where: str | None = None
     volumes: filescope.Scope | None = None
     within: str = ""
+    node: str | None = None
 
     @classmethod
     def of(cls, spec: JobSpec) -> Confinement:
         """Return those of a job."""
-        return cls(spec.where, spec.volumes, spec.within)
+        return cls(spec.where, spec.volumes, spec.within, spec.named_node)
 
     def if_short(self) -> Confinement | None:
         """Return it, unless it is too long for a row of the manager."""
@@ -51,7 +52,7 @@ def host_of(limits: Limits | None) -> SessionHost | None:
 
 def is_open(job: Confinement | None, session: Limits) -> bool:
     """Tell whether a session may list, signal and read a job of its user. A job whose confinement is unknown stays hidden."""
-    if job is None or (host := host_of(session)) is None:
+    if job is None or (host := host_of(session)) is None or job.node not in (None, host.node):
         return False
     return job.within == session.within and filescope.is_within(job.volumes, session.volumes) and _allows(job.where, host)
 

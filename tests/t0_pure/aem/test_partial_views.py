@@ -44,6 +44,8 @@ def spec(job=A, **fields):
         (Confinement(), {}, True),
         (Confinement("gpus>=1 and site==s1"), {}, True),
         (Confinement(volumes={"data": "ro"}), {"volumes": {"data": "rw"}}, True),
+        (Confinement.of(spec(node="n2")), {}, True),
+        (Confinement.of(spec(node="n1")), {}, False),
         (Confinement("site==s2"), {}, False),
         (Confinement("gpus>=1 and node!=n2"), {}, False),
         (Confinement("label==audited"), {}, False),
