@@ -47,6 +47,10 @@ NUMBERS_NOTE = "job-number"
 TEMPORARY_FACT = "temporary_vos"
 """The attribute of nodes that know temporary VOs. Their jobs ask for it, so older nodes never get one."""
 ISOLATION_FACT = "isolation"
+ROOTS_KEPT = 2
+"""How many of its first ancestors an independent job hands on. The first may be an ssh session, and the second what its user submitted there."""
+LINK_MARK = "+"
+"""Precedes the id of an independent job in a marked line (`vo.limits.Limits.marked_line`)."""
 DEPTH_MAX = 8
 """Ancestors of one job."""
 KEEP_S_MIN = 1.0

@@ -5,6 +5,7 @@ Checked once, here, when it is built or decoded; everything behind this module m
 
 from __future__ import annotations
 
+import itertools
 import re
 import resource
 from collections.abc import Sequence
@@ -24,7 +25,9 @@ from xtreemos.names import (
     ARRAY_TASKS_MAX,
     DEPTH_MAX,
     KEEP_S_MIN,
+    LINK_MARK,
     LOST_AFTER_S,
+    ROOTS_KEPT,
     check_checkpoint,
     check_job,
     check_node,
@@ -172,6 +175,21 @@ class Ancestor(msgspec.Struct, frozen=True, array_like=True):
 def parents_in(ancestors: Sequence[Ancestor]) -> Sequence[Ancestor]:
     """Return the ancestors whose work a job is part of: those below the last submitter. They may wait for it, and lend it their room."""
     return ancestors[max((at + 1 for at, one in enumerate(ancestors) if one.is_submitter), default=0) :] if ancestors else ()
+
+
+def links_in(ancestors: Sequence[Ancestor]) -> set[str]:
+    """Return the ids of the independent jobs among ancestors."""
+    return {one.job for above, one in itertools.pairwise(ancestors) if above.is_submitter}
+
+
+def lines_of(job: str, ancestors: Sequence[Ancestor]) -> list[tuple[str, ...]]:
+    """Return each `Limits.marked_line` that a job can have, the whole one first. A line begins anew at a job that a log-in has repeated."""
+    lines = []
+    for above in (ancestors[at:] for at in range(len(ancestors) + 1)):
+        links = links_in((*above, Ancestor(job, 0)))
+        kept = above[:ROOTS_KEPT] if job in links else above
+        lines.append(tuple(LINK_MARK + name if name in links else name for name in (*(one.job for one in kept), job)))
+    return lines
 
 
 class Anchor(msgspec.Struct, frozen=True, array_like=True):

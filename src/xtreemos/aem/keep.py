@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from xtreemos.aem.course import Course
-from xtreemos.aem.jobspec import COPY_NOTE, RETRY_MAX, JobSpec
+from xtreemos.aem.jobspec import COPY_NOTE, RETRY_MAX, Ancestor, JobSpec, lines_of
 from xtreemos.aem.status import is_success
 from xtreemos.errors import TryLater
 from xtreemos.names import checkpoint_id
@@ -125,7 +125,7 @@ def after_requeue(spec: JobSpec, run_from: int, attempt: int) -> JobSpec:
 def checkpoints_of(*line: str, series: str = "") -> tuple[str, str]:
     """Return the two names that the checkpoints of a parallel job have in turn. They are the only ones that this job itself may use.
 
-    `line` ends with the job, and has its ancestors as its certificate does (`Limits.line`): a node can give a child any job's id.
+    `line` ends with the job, and has its ancestors as its certificate does (`Limits.marked_line`): a node can give a child any job's id.
     A job that is no driver may run many parallel jobs, and has two names for each `series`. These differ from the names of its children.
     """
     digest = hashlib.sha256((f"checkpoints of {' '.join(line)}" + (series and f"/{series}")).encode()).digest()
@@ -145,13 +145,9 @@ def in_run(spec: JobSpec, run_from: int) -> JobSpec:
     return replace(spec, course=replace(spec.course, run_from=run_from), resume="" if run_from > 1 else spec.resume)
 
 
-def checkpoints_of_driver(job: str, ancestors: Sequence[str]) -> tuple[str, ...]:
-    """Return all names that a detached parallel job may have used. Its line begins anew at any job that a log-in has repeated.
-
-    The line of an independent job has only one of its ancestors.
-    """
-    lines = [*(ancestors[at:] for at in range(len(ancestors) + 1)), *([one] for one in ancestors[:-1])]
-    return tuple(name for line in lines for name in checkpoints_of(*line, job))
+def checkpoints_of_driver(job: str, ancestors: Sequence[Ancestor]) -> tuple[str, ...]:
+    """Return all names that a detached parallel job may have used."""
+    return tuple(name for line in lines_of(job, ancestors) for name in checkpoints_of(*line))
 
 
 def ended_well(record: Mapping[str, Any]) -> bool:

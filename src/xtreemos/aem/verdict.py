@@ -14,6 +14,7 @@ TAIL_CHARS_MAX = 200
 _ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\(B)")
 """Colours and cursor movements."""
 
+CHAIN_ENDED = "its chain of jobs has reached the VO's limit (`xos vo chain-lifetime`)"
 _PROGRAM, _NODE, _ASKED = "the program's fault", "the node's fault", "not the program's fault"
 _REASONS = {
     reasons.REASON_TIME: ("it reached its time limit", "your limit: --time"),
@@ -28,6 +29,7 @@ _REASONS = {
     reasons.REASON_UNSAVED: (reasons.REASON_UNSAVED, _NODE),
     reasons.REASON_SITE: (reasons.REASON_SITE, _ASKED),
     reasons.REASON_UNMAPPED: (reasons.REASON_UNMAPPED, _ASKED),
+    CHAIN_ENDED: (CHAIN_ENDED, _ASKED),
     reasons.REASON_FENCED: ("it was killed, as its agent was out of reach", "the network's fault"),
 }
 SENT = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM})

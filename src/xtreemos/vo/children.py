@@ -21,7 +21,7 @@ import msgspec
 
 from xtreemos.fabric.caller import JOB_ROLE, OUTLIVES, Caller
 from xtreemos.foundation import releases
-from xtreemos.names import DEPTH_MAX, serves
+from xtreemos.names import DEPTH_MAX, ROOTS_KEPT, serves
 from xtreemos.vo import proxies
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys, check_proofs
@@ -133,15 +133,19 @@ def _limits(word: Word, now: int, paused_s: float, chain_s: float = 0.0) -> Limi
     if option := above.exceeded_by(own, is_independent=is_independent):
         whose = f"job {word.signer.job}" if word.signer.job else "the robot's token"
         raise BadCredential(f"job {word.job} exceeds the {option} of {whose}", hint="")
+    if word.job in above.line:
+        raise BadCredential(f"job {word.job} has the id of an ancestor", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
     if not word.detached:  # the manager bounds the pauses of a detached job
         paused_s = min(paused_s, AWAY_S_MAX)
     chains_until = min(now + chain_s, own.chain_ends_at or math.inf, above.chains_until if above.line else math.inf)
+    kept = above.line[:ROOTS_KEPT] if is_independent else above.line
     return msgspec.structs.replace(
         own,
         started_at=min(now, own.started_at + paused_s),
-        line=(*(above.line[:1] if is_independent else above.line), word.job),
+        line=(*kept, word.job),
+        links=(*(job for job in above.links if job in kept), *([word.job] if is_independent else [])),
         chains_until=chains_until if chains_until > now else 0.0,
         is_cut=above.is_cut,
         actions=above.actions,

@@ -16,6 +16,7 @@ import msgspec
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope, query
 from xtreemos.foundation.attested import Attested
+from xtreemos.names import LINK_MARK
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.model import SKEW_S
 
@@ -37,7 +38,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job was given; None is no limit. Its `wall_s` counts from `started_at`, in seconds since 1970.
 
     `line`: the jobs below a log-in down to this one. With `is_cut` it begins at the last job whose certificate had no limits. The core node sets both.
-    The line of an independent job is the first job of its submitter's line, and itself.
+    The line of an independent job is the first `names.ROOTS_KEPT` jobs of its submitter's line, and itself.
     """
 
     where: str | None = None
@@ -59,6 +60,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """See `JobSpec.chain_ends_at`. It binds all descendants."""
     chains_until: float = 0.0
     """The latest `chain_ends_at` of the independent jobs that this job submits; 0: it may submit none. Only a core node sets it."""
+    links: tuple[str, ...] = ()
+    """The independent jobs in `line`. Their submitters chose their ids, so they must not pass for a child that has the same line."""
+
+    @property
+    def marked_line(self) -> tuple[str, ...]:
+        """The line with a mark on each of `links`. It identifies the job as the owner of checkpoints and temporary VOs."""
+        return tuple(LINK_MARK + job if job in self.links else job for job in self.line)
 
     def allows(self, action: str) -> bool:
         """Tell whether the token of the log-in allows one of ACTIONS."""

@@ -195,6 +195,8 @@ def _excess(limits: Limits, mandate: Mandate, above: Limits) -> str:
     line, depth = tuple(map(check_job, limits.line)), len(above.line)
     if not depth < len(line) <= DEPTH_MAX + 1 or line[:depth] != above.line or limits.is_cut != above.is_cut:
         return "other ancestors"
+    if limits.marked_line[:depth] != above.marked_line:
+        return "other independent ancestors"
     if array_of(mandate.job) != array_of(line[depth]):
         return "another job"
     if limits.restores not in ("", mandate.limits.restores):

@@ -100,7 +100,7 @@ class TemporaryVos:
             job=params.job and names.check_job(params.job),
             mrc=desk.node,
             created_at=desk.now(),
-            creator=limits.line,
+            creator=limits.marked_line,
         )
         await self._check_room(owner.name, more=1)
         taken = AlreadyThere(f"a temporary VO or a volume {name} exists already", "choose another name")
@@ -232,7 +232,7 @@ def _bounds_for(caller: Caller, params: CreateParams) -> Limits:
 
 
 def _check_creator(caller: Caller, record: TemporaryVo) -> None:
-    if caller.job and record.creator != bounds_of(caller).line:
+    if caller.job and record.creator != bounds_of(caller).marked_line:
         raise NotAllowed(f"job {caller.job} has not created temporary VO {record.name}", "do that where you are logged in")
 
 

@@ -7,14 +7,18 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from kits import amendments
 from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, Part, to_wire
-from xtreemos.aem.manager.model import Cause, Ended
+from xtreemos.aem.manager.events import Submitted
+from xtreemos.aem.manager.machine import Machine
+from xtreemos.aem.manager.model import Cause, Ended, State
 from xtreemos.aem.manager.signed import Submission
+from xtreemos.aem.manager.sites.wire import Whereabouts
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
 from xtreemos.names import array_id, task_id
@@ -33,7 +37,7 @@ def spec(**fields):
     return JobSpec(job=B, vo="demo", user="alice", argv=["true"], **fields)
 
 
-def is_let_in(caller, method, confinement=None, **params):
+def is_let_in(caller, method, confinement=None, ancestors=(), **params):
     """Ask a node on which B, a child of A, and C run, and D, a child of A, and E have ended. A refusal must stand in the audit."""
 
     async def nothing(*_call):
@@ -46,7 +50,7 @@ def is_let_in(caller, method, confinement=None, **params):
     store.accept(
         [
             Offer(D, 1, "demo", "alice", "", b"", ancestors=(Ancestor(A, 1),)),
-            Offer(E, 1, "demo", "alice", "", b"", confinement=confinement),
+            Offer(E, 1, "demo", "alice", "", b"", ancestors=ancestors, confinement=confinement),
         ],
         0.0,
     )
@@ -91,6 +95,45 @@ def test_a_job_watches_itself_but_no_job_whose_name_it_has_taken():
     callers = [Limits(line=(A, D)), Limits(line=(C, D)), Limits(line=(A, D), is_cut=True)]
     assert [is_let_in(holder(one), "job.logs", job=D) for one in callers] == [True, False, False]
     assert not is_let_in(holder(callers[0]), "job.attach", job=D)
+
+
+def test_a_link_reaches_itself_and_its_descendants_but_no_child_whose_id_it_has_taken():
+    def reaches(line, *above):
+        ancestors = tuple(Ancestor(one[:13], 1, is_submitter=one.endswith("+")) for one in above)
+        return is_let_in(holder(Limits(line=line, links=line[-1:])), "job.logs", ancestors=ancestors, job=E)
+
+    assert [reaches((A, B), f"{A}+", B), reaches((A, B), A, B), reaches((A, B), A, f"{B}+")] == [True, False, False]
+    assert [reaches((A, B, E), A, f"{B}+", f"{C}+"), reaches((A, B, E), A, B), reaches((A, C, E), A, f"{B}+")] == [
+        True,
+        False,
+        False,
+    ]
+
+
+@pytest.mark.parametrize("sites", [{}, {"s2": None}])
+def test_an_old_submission_gets_no_credentials_for_a_new_job_with_its_id(monkeypatch, sites):
+    old, present = (amendments.ALICE.submission(B, wall_s=wall_s) for wall_s in (99, 10))
+    machine = Machine(epoch=1, seq=0, rows=[], records={}, matches=lambda *_: True, withdrawn_at=lambda _: 0, now_s=0)
+    machine.on(Submitted(1, "alice", B, present, amendments.verify(present).spec), 0)
+    job = machine._jobs[B]
+    job.row = replace(job.row, state=State.PLACED, node="n1")
+    monkeypatch.setattr(type(machine._listings), "_brief_view", lambda *_: {"node": "n1", "state": "running", "started_at": 1.0})
+    monkeypatch.setattr(type(machine._access), "lasts", lambda *_: True)
+
+    async def known(_jobs):
+        return [machine._listings.view(job)]
+
+    async def placement(_origin, user, name):
+        return Whereabouts(**machine._sites.whereabouts(user, name))
+
+    monkeypatch.setattr(rights, "JobsClient", lambda *_words, **_more: SimpleNamespace(known=known))
+    runtime = SimpleNamespace(
+        verify_submission=amendments.verify, sites=sites, port=None, managers=SimpleNamespace(placement=placement)
+    )
+    for record in (present, amendments.ALICE.amendment(present, [B], wall_s=20)):
+        assert asyncio.run(rights.placed_here(runtime, record, B, "n1")).job == B
+    with pytest.raises(NoChildren, match="another submission"):
+        asyncio.run(rights.placed_here(runtime, old, B, "n1"))
 
 
 def test_a_node_starts_no_foreground_child_that_is_wider_than_its_parent():

@@ -10,15 +10,19 @@ from msgspec.structs import replace
 
 from kits.vo import NOBODY, ROOT, START, World, proven
 from xtreemos.adapters.batch import chains, slurm
+from xtreemos.aem import verdict
 from xtreemos.aem.agent.runs.submission.detached import Detached
-from xtreemos.aem.jobspec import Ancestor, JobSpec
+from xtreemos.aem.jobspec import Ancestor, JobSpec, lines_of
 from xtreemos.aem.keep import checkpoints_of, checkpoints_of_driver
-from xtreemos.aem.manager.model import BadSubmission
+from xtreemos.aem.manager import control
+from xtreemos.aem.manager.access import FileAccess
+from xtreemos.aem.manager.model import BadSubmission, Control, Row
+from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.manager.signed import sign_submission, verify_submission
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import UsageError
+from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.names import job_id
 from xtreemos.vo import children, oldest_release, proxies
 from xtreemos.vo.client import Issued
@@ -26,6 +30,7 @@ from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, NotAllowed, Revoked
 from xtreemos.vo.limits import Limits, limits_in
 from xtreemos.vo.model import CHAIN_S, JobSettings
+from xtreemos.vo.oidc.model import watched_s
 from xtreemos.vo.sites import CORE_SITE
 from xtreemos.vo.x509 import verify_x509
 
@@ -104,9 +109,9 @@ def test_each_link_of_a_long_chain_gets_what_it_asks_for_and_nothing_grows(grid,
     last = links[-1][0]
     assert (last.cpus, last.memory_bytes, last.wall_s, last.volumes) == (8, 1 << 33, 7200, FIRST.volumes)
     assert (last.where, last.chain_ends_at) == (links[1][0].where, START + CHAIN_S)
-    assert [one.job for one in last.ancestors] == [FIRST.job, links[-2][0].job]
+    assert [one.job for one in last.ancestors] == [FIRST.job, links[1][0].job, links[-2][0].job]
     assert Request.of(last).depth == 0  # so it borrows no room, and passes no cap
-    assert set(checkpoints_of(*limits(links[-1]).line)) <= set(checkpoints_of_driver(last.job, [FIRST.job, last.parent]))
+    assert set(checkpoints_of(*limits(links[-1]).marked_line)) <= set(checkpoints_of_driver(last.job, last.ancestors))
     child = grid.submit(links[-1], independent=False, cpus=16)[0]
     assert (child.cpus, child.depth, child.chain_ends_at) == (8, 1, START + CHAIN_S)
 
@@ -122,6 +127,7 @@ def test_each_link_of_a_long_chain_gets_what_it_asks_for_and_nothing_grows(grid,
         ({"ancestors": (Ancestor(FIRST.job, 1),)}, "neither its child nor"),
         ({"independent": False}, "neither its child nor"),
         ({"ancestors": ()}, "not its child"),
+        ({"job": FIRST.job}, "the id of an ancestor"),
         ({"service": "wiki"}, "cannot use --name"),
     ],
 )
@@ -145,6 +151,56 @@ def test_no_descendant_and_no_certificate_outlasts_its_chain(grid):
     family.check_chain(599, limits(later), START)
     with pytest.raises(family.NotIndependent, match="ends in 10 min"):
         family.check_chain(601, limits(later), START)
+
+
+def test_no_certificate_names_a_job_twice(grid, first):
+    link = grid.submit(first)
+    with pytest.raises(BadCredential, match="the id of an ancestor"):
+        grid.certify(link[1], replace(grid.wish(link), job=FIRST.job))
+
+
+def test_every_link_descends_from_the_job_that_a_session_has_submitted(grid):
+    session = grid.certify(grid.login, replace(FIRST, detached=False))
+    submitted = link = grid.submit(session, independent=False)
+    for _ in range(4):
+        link = grid.submit(link)
+        child = grid.submit(link, independent=False)
+        for spec, certified in ((link[0], limits(link)), (child[0], limits(child))):
+            assert JobStatus(job=spec.job, ancestors=spec.ancestors).descends_from([submitted[0].job])
+            assert (certified.marked_line, certified.links) == (lines_of(spec.job, spec.ancestors)[0], (link[0].job,))
+
+
+def test_a_link_under_the_id_of_a_foreground_job_gains_none_of_its_rights(grid, first):
+    sibling = grid.submit(first, independent=False, detached=False)
+    below = grid.submit(grid.submit(sibling))[0]
+    posing = grid.start(first, replace(grid.wish(first), job=sibling[0].job))
+    assert limits(posing).line == limits(sibling).line
+    assert checkpoints_of(*limits(posing).marked_line) != checkpoints_of(*limits(sibling).marked_line)
+    order, jobs = (
+        Control(jobs=[below.job], is_held=True),
+        [Job(Row(job=below.job, user="alice", seq=1, name="x", ancestors=below.ancestors), volumes={})],
+    )
+    assert control.changes(order, jobs, limits(sibling))
+    with pytest.raises(PermissionRefused, match="does not descend"):
+        control.changes(order, jobs, limits(posing))
+    with pytest.raises(BadSubmission, match="not its child"):
+        grid.start(posing, replace(grid.wish(posing), ancestors=grid.wish(sibling).ancestors))
+
+
+def test_the_tickets_of_a_late_link_count_while_it_runs(grid, first):
+    link = grid.submit(grid.submit(grid.submit(first)))
+    row = Row(job=link[0].job, user="alice", seq=1, name="x", ancestors=link[0].ancestors)
+    manager = SimpleNamespace(_row_of={row.job: row}.get, _placed={row.job: SimpleNamespace(ends_s=7.0)})
+    assert FileAccess._end_of_line(manager, SimpleNamespace(user="alice", is_cut=False), limits(link).line) == 7.0
+
+
+def test_a_provider_is_asked_for_as_long_as_a_chain_can_live():
+    assert [watched_s(chain_s) // 86400 for chain_s in (None, 0.0, 90 * 86400.0)] == [37, 37, 97]
+
+
+def test_nobody_is_blamed_for_the_kill_at_the_end_of_a_chain():
+    ended = JobStatus(job=FIRST.job, exit={"signal": 15, "reason": verdict.CHAIN_ENDED})
+    assert verdict.judge(ended) == (verdict.CHAIN_ENDED, "not the program's fault")
 
 
 def test_only_a_core_node_grants_a_chain(grid, first):

@@ -27,7 +27,7 @@ from xtreemos.vo.x509 import verify_x509
 from xtreemos.xtreemfs import ticket
 from xtreemos.xtreemfs.errors import TicketRefused
 
-A, B, C = (f"j{letter * 12}" for letter in "abc")
+A, B, C, D = (f"j{letter * 12}" for letter in "abcd")
 CHECKPOINT = "c" + "a" * 12
 run = asyncio.run
 
@@ -85,7 +85,7 @@ def test_a_log_out_ends_foreground_jobs_at_any_depth_and_nothing_below_a_detache
     below_near, below_far = of_job(world, near, C), of_job(world, far, C)
     run(world.cda.call("logout", world.caller(login.credentials), {}))
     assert void(world, near, below_near, far, below_far) == [True, True, False, False]
-    assert void(world, of_job(world, login, A, detached=True), of_job(world, below_far, A)) == [False, False]
+    assert void(world, of_job(world, login, A, detached=True), of_job(world, below_far, D)) == [False, False]
     for signer in (login, below_near):
         with pytest.raises(Revoked):
             of_job(world, signer, B)
@@ -106,7 +106,7 @@ def test_a_revocation_ends_every_generation(world, login, how):
     run(world.cda.call(how, ROOT, {"sid": login.credentials.sid} if how == "revoke_session" else {"user": "alice"}))
     assert void(world, near, deep) == [True, True]
     with pytest.raises(Revoked):
-        of_job(world, deep, A, detached=True)
+        of_job(world, deep, D, detached=True)
 
 
 def test_a_ticket_is_good_for_its_job_on_its_node_for_two_minutes(world, login):

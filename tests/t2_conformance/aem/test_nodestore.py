@@ -352,7 +352,7 @@ def test_ancestors_outlast_an_attempt_and_a_store_without_them_gets_the_column(t
     store = NodeStore(path)
     store.accept([Offer(B, 1, VO, "alice", "true", b"spec", ancestors=(Ancestor(C, 1), Ancestor(D, 2)))], 0.0)
     store.ended([Ended(B, 1, Cause.EXITED)], 1.0)
-    assert [store.ancestors(VO, A), store.ancestors(VO, B), store.ancestors("other", B)] == [[], [[C, D]], []]
+    assert [store.ancestors(VO, A), store.ancestors(VO, B), store.ancestors("other", B)] == [[], [[Ancestor(C, 0), Ancestor(D, 0)]], []]
     assert store.get(VO, A)[0].user == "alice"
     store.close()
 

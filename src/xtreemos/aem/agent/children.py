@@ -183,7 +183,7 @@ class Kin:
             return "a job sees only itself and the jobs that it has started"
         if interactive.host_of(limits) is None:
             return "this session sees only the jobs of its node's sessions, because of its token, an outage or an earlier release"
-        return f"a session on {self.parent.node} does not see jobs that --on, --files or --within keep from it, or whose limits are unknown"
+        return f"a session on {self.parent.node} does not see jobs that --node, --on, --files or --within keep from it, or whose limits are unknown"
 
 
 class _Core(AgentCore):
@@ -217,7 +217,7 @@ class _Core(AgentCore):
         self._kin = kin
         self._session = session
         self.own_job = spec
-        self.own_line = session.limits.line or (spec.job,)  # as `bounds_of`: a core node of release 0.2 certifies no line
+        self.own_line = session.limits.marked_line or (spec.job,)  # as `bounds_of`: a core node of release 0.2 certifies no line
         self._folders = ImpliedFolders(spec.vo, spec.user, pool, kin.parent.node, kin.parent)
         self._file_work = FileWork(spec.user, pool, registry, kin.parent.node, is_job=True)
         self.queueing.use(detached.turn)

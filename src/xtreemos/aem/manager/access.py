@@ -13,11 +13,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from xtreemos.aem.jobspec import lines_of
 from xtreemos.aem.manager.model import LEASE_S, Row
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.wire import name_of, place_of
 from xtreemos.foundation import filescope, releases
 from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Grant, Question
+from xtreemos.names import LINK_MARK
 
 TIME_FACTOR: Final = 1.1
 """`--time` does not count the pauses of moves, and the manager's clock does."""
@@ -197,12 +199,16 @@ class FileAccess:
         user = claim.user
         for at, name in reversed(list(enumerate(line))):
             row = self._row_of(name)
-            if row is not None and row.user == user and (not at or tuple(one.job for one in row.ancestors[-at:]) == line[:at]):
+            if row is not None and row.user == user and _can_have(row, line[: at + 1]):
                 return self._placed[name].ends_s if name in self._placed else self._ended_s.get(name, -math.inf)
         if not claim.is_cut:
             return -math.inf
         ends_s = (one.ends_s for (whose, _node), held in self._held.items() if whose == user for one in held.values())
         return max(ends_s, default=-math.inf)
+
+
+def _can_have(row: Row, line: tuple[str, ...]) -> bool:
+    return any(tuple(name.removeprefix(LINK_MARK) for name in one) == line for one in lines_of(row.job, row.ancestors))
 
 
 def _moves_unannounced(node: NodeView) -> bool:

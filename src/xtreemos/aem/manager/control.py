@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem import interactive
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, links_in
 from xtreemos.aem.manager.model import BadMessage, Control, Row
 from xtreemos.aem.manager.placement import Job
 from xtreemos.errors import PermissionRefused
@@ -59,4 +59,5 @@ def changes(order: Control, jobs: Sequence[Job], signer: Limits | None) -> dict[
 def _descends(row: Row, signer: Limits) -> bool:
     """Compare the signer's whole line: a node chooses the names of the foreground children that it vouches for."""
     names, depth = tuple(one.job for one in row.ancestors), len(signer.line)
-    return any(names[at : at + depth] == signer.line for at in (range(len(names)) if signer.is_cut else (0,)))
+    has_line = any(names[at : at + depth] == signer.line for at in (range(len(names)) if signer.is_cut else (0,)))
+    return has_line and links_in(row.ancestors).issuperset(signer.links)

@@ -19,6 +19,7 @@ from xtreemos.aem.manager.events import Asked
 from xtreemos.aem.manager.model import State
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.scheduler import Scheduler
+from xtreemos.aem.manager.signed import digest_of
 from xtreemos.aem.manager.sites.desk import Desk
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.recovery.timeouts import SAFE_S
@@ -152,6 +153,7 @@ class Listings:
             "retry": row.retry,
             "cancelled": row.cancelled,
             "has_rights": self._access.lasts(job, self._now_s()),
+            **({"digest": digest_of(job.record)} if row.state is State.PLACED else {}),
         }
 
     def _brief_view(self, job: Job) -> dict[str, Any]:

@@ -503,7 +503,7 @@ class Machine:
             self._spared.append(job)
         job.ended_s = self._now_s
         if job.is_past_chain:
-            reason = "its chain of jobs has reached the VO's limit (`xos vo chain-lifetime`)"
+            reason = verdict.CHAIN_ENDED
             exit_ = exit_ and {**exit_, "reason": reason}
         if job.row.ended_by:
             asked = f"administrator {job.row.ended_by} asked to end it"

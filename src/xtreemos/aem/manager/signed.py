@@ -162,6 +162,11 @@ def _check_may_submit(spec: JobSpec, caller: Caller) -> None:
         raise BadSubmission(why)
 
 
+def digest_of(record: bytes) -> str:
+    """Return what identifies a submission, whatever its amendment. A job's id does not: it can be used again once it is forgotten."""
+    return hashlib.sha256(_split(record)[0]).hexdigest()
+
+
 def _split(record: bytes) -> tuple[bytes, bytes]:
     """Return the original record, and the statement of its amendment or b""."""
     if not record.startswith(AMENDED):

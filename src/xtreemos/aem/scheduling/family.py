@@ -3,7 +3,7 @@
 Each job carries all its ancestors, so nobody keeps a tree, and none is lost with a node or with a job in its middle.
 
 An *independent* job inherits where it may run and which files it has, but no cores, memory or time. Its submitter stays its last ancestor,
-so that it can list and cancel it. The jobs that it starts in turn name only the tree's first job above it, so a *chain* of such jobs has any
+so that it can list and cancel it. The jobs that it starts in turn name only the tree's first two jobs above it, so a *chain* of such jobs has any
 length. In place of the depth, `JobSpec.chain_ends_at` bounds the chain.
 """
 
@@ -16,7 +16,7 @@ import msgspec
 
 from xtreemos.aem import interactive, keep
 from xtreemos.aem.definition import legacy, table
-from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both
+from xtreemos.aem.jobspec import Ancestor, Anchor, BadSpec, JobSpec, both, links_in
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.caller import Caller
@@ -138,8 +138,9 @@ def as_parent_of(is_independent: bool, own: JobSpec) -> JobSpec:
 
 def _line_below(parent: Parent, certified: Limits, *, is_submitter: bool) -> tuple[Ancestor, ...]:
     *above, own = parent.line
-    if parent.spec.independent:  # the certificate names the first job: a line begins anew where a log-in has repeated a job
-        above = [msgspec.structs.replace(one, is_submitter=True) for one in above if one.job in certified.line[:1]][:1]
+    if parent.spec.independent:  # the certificate names those that stay: a line begins anew where a log-in has repeated a job
+        kept = [one for one in above if one.job in certified.line[:-1]]
+        above = [*kept[:-1], *(msgspec.structs.replace(one, is_submitter=True) for one in kept[-1:])]
     return (*above, msgspec.structs.replace(own, is_submitter=is_submitter))
 
 
@@ -181,11 +182,14 @@ def limits_for(spec: JobSpec, started_at: float, above: str | None = None) -> Li
 def why_no_child(spec: JobSpec, signer: Caller) -> str:
     """Say why the job whose credentials `signer` has may not start `spec`; "" if it may. What `inherit` returns always passes."""
     limits, course = bounds_of(signer), spec.course
-    if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
+    above = spec.ancestors[-len(limits.line) :]
+    if tuple(one.job for one in above) != limits.line or links_in(above) != set(limits.links):
         return f"job {signer.job} signed a job that is not its child"
+    if not set(limits.line).isdisjoint(spec.tasks()):
+        return f"job {signer.job} signed a job that has the id of an ancestor"
     if spec.independent != (spec.depth == 0) or (spec.independent and not spec.detached):
         return f"job {signer.job} signed a job that is neither its child nor an independent submission"
-    own = keep.checkpoints_of(*limits.line, series=spec.part.series) if spec.part else ()
+    own = keep.checkpoints_of(*limits.marked_line, series=spec.part.series) if spec.part else ()
     is_kept_part = spec.part is not None and spec.resume in (*own, limits.restores)
     for_logins = {
         "--into": spec.into,

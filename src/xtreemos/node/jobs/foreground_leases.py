@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem.jobspec import links_in
 from xtreemos.aem.manager.model import ANCHORS_MAX, LEASE_S
 from xtreemos.aem.recovery.timeouts import FENCE_S, RETRY_S_MAX
 from xtreemos.aem.scheduling.family import Sublease, SubleaseReply
@@ -37,7 +38,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import guarded, job_of_agent
-from xtreemos.vo.limits import bounds_of
+from xtreemos.vo.limits import Limits, bounds_of
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,8 @@ class _Parent:
 
     def has_child(self, running: Running) -> bool:
         """Tell whether an attempt has its sublease from this job."""
-        line = tuple(one.job for one in running.ancestors[-len(self.line) :])
+        above = running.ancestors[-len(self.line) :]
+        line = Limits(line=tuple(one.job for one in above), links=tuple(links_in(above))).marked_line
         return running.subleased and bool(line) and (running.vo, running.user, line) == (self.vo, self.user, self.line)
 
 
@@ -131,7 +133,7 @@ class ForegroundLeases(JobHook, Component):
     async def sublease(self, call: ServerCall) -> Any:
         """`job.sublease {attempt, ends_s}` of a job: renews the lease of its children on this node; `{clock_s, freezes}`."""
         asked, now_s = params_as(call, Sublease), boot_clock_s()
-        parent = _Parent(call.caller.vo, call.caller.name, bounds_of(call.caller).line)
+        parent = _Parent(call.caller.vo, call.caller.name, bounds_of(call.caller).marked_line)
         self._subleases = {other: one for other, one in self._subleases.items() if one.ends_s > now_s}
         sublease = Sublease(asked.attempt, min(now_s + LEASE_S, asked.ends_s))
         self._subleases[parent] = max(sublease, self._subleases.get(parent, sublease), key=msgspec.structs.astuple)

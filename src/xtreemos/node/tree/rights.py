@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from xtreemos.aem import interactive, keep
-from xtreemos.aem.jobspec import from_wire
+from xtreemos.aem.jobspec import Ancestor, from_wire, lines_of, links_in
 from xtreemos.aem.manager.client import JobsClient
+from xtreemos.aem.manager.signed import digest_of
 from xtreemos.aem.scheduling import family
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller
@@ -201,7 +202,7 @@ class Rights:
         limits = bounds_of(caller)
         if call.method == "checkpoint.read" and limits.restores and call.params.get("id") == limits.restores:
             return ""
-        own = limits.line  # the job's id alone proves nothing: a node names the foreground children that it vouches for
+        own = limits.marked_line  # the job's id alone proves nothing: a node names the foreground children that it vouches for
         if call.method in ABOUT_CHECKPOINT and call.params.get("id") not in keep.checkpoints_of(*own, series=str(call.params.get("series", ""))):
             return f"job {caller.job} may use only the checkpoints of its own parts"
         if call.method in ABOUT_CHECKPOINT - ABOUT_ONE:
@@ -209,8 +210,8 @@ class Rights:
         job = str(call.params.get("job"))
         if call.method in WATCHING and self._may_watch(caller, job):
             return ""
-        lines = [[above.job for above in one.ancestors] for one in self._jobs.live.values() if one.job == job]
-        if call.method in ABOUT_ONE and all({caller.job, *own} <= set(line) for line in lines or self._jobs.store.ancestors(caller.vo, job)):
+        lines = [one.ancestors for one in self._jobs.live.values() if one.job == job]
+        if call.method in ABOUT_ONE and all(_is_among(caller, line) for line in lines or self._jobs.store.ancestors(caller.vo, job)):
             return ""
         if call.method in WATCHING and interactive.host_of(limits):
             return f"job {job[:20]} is confined away from this session, or node {self._jobs.node} has no record of its limits"
@@ -220,8 +221,14 @@ class Rights:
         """Tell whether a job is the caller itself, or is open to the caller as a session."""
         limits, store = bounds_of(caller), self._jobs.store
         if job == caller.job:  # the whole line counts, as for descendants
-            return not limits.is_cut and [*limits.line[:-1]] in store.ancestors(caller.vo, job)
+            return not limits.is_cut and any(limits.marked_line == lines_of(job, line)[0] for line in store.ancestors(caller.vo, job))
         return interactive.host_of(limits) is not None and interactive.is_open(store.confinement(caller.vo, caller.name, job), limits)
+
+
+def _is_among(caller: Caller, ancestors: Sequence[Ancestor]) -> bool:
+    """Tell whether a job's whole line is among some ancestors, with its independent jobs as such."""
+    limits = bounds_of(caller)
+    return {caller.job, *limits.line} <= {one.job for one in ancestors} and links_in(ancestors).issuperset(limits.links)
 
 
 def submission_of(jobs: LocalJobs, running: Running) -> bytes:
@@ -249,6 +256,8 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
         views = await JobsClient(runtime.port, spec.user, clock_s=time.monotonic).known([spec.job])
     if not any(view["node"] == node and view["state"] != "ended" for view in views):
         raise NoChildren(f"job {spec.job} does not run on node {node}")
+    if views[0].get("digest", "") not in ("", digest_of(record)):  # an older manager does not say
+        raise NoChildren(f"job {spec.job} runs by another submission")
     if not views[0].get("has_rights", True):  # an older manager does not say
         raise NoChildren(f"job {spec.job} was killed, is past its time, or is a notice")
     limits = family.limits_for(spec, views[0]["started_at"] or time.time(), bounds_of(submission.caller).where)

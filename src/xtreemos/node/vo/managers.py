@@ -160,7 +160,7 @@ class Managers(Peers):
         site, found = origin, await self._whereabouts(origin, user, job)
         if found.site:
             site, there = found.site, await self._whereabouts(found.site, user, job)
-            found = msgspec.structs.replace(there, has_rights=there.has_rights and found.has_rights)
+            found = msgspec.structs.replace(there, has_rights=there.has_rights and found.has_rights, digest=found.digest)
         return found if self.may_have(site, found.node) else Whereabouts()
 
     async def _ask_origins(self, user: str, method: str, params: dict[str, Any], kind: type[T]) -> dict[str, T | None]:

@@ -214,10 +214,11 @@ def test_again_replaces_an_earlier_value(first, change, result):
 
 
 def test_a_child_keeps_the_condition_on_gpus_that_a_certificate_of_an_earlier_release_demands():
-    parent, plain = spec_of("--gpus 4 true"), spec_of("true")
+    same, plain = spec_of("--gpus 4 true"), spec_of("true")
+    parent = msgspec.structs.replace(same, job="j" + "p" * 12)
     signer = holder(parent, parent.where)
     assert family.why_no_child(family.inherit(plain, family.Parent(parent, 1, 0.0), 0.0), signer)
-    for asked in (plain, parent):
+    for asked in (plain, same):
         assert not family.why_no_child(
             family.inherit(asked, family.Parent(parent, 1, 0.0), 0.0, Limits(where=parent.where)), signer
         )

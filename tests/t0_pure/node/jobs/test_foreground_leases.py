@@ -12,6 +12,7 @@ from xtreemos.aem.jobspec import Ancestor, Anchor
 from xtreemos.errors import NotFound, TryLater
 from xtreemos.node.jobs import foreground_leases, lease, unattended
 from xtreemos.node.jobs.running import Running
+from xtreemos.vo.limits import Limits
 
 PARENT = ("jbbbbbbbbbbbb", 1)
 
@@ -27,7 +28,7 @@ class Node:
             monkeypatch.setattr(module, "boot_clock_s", lambda: self.now_s)
         self.job = Running("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", leased, False, False, 0, away_s=3600, anchor=anchor)
         self.job.subleased, self.job.ancestors = subleased, (Ancestor(*PARENT),) * subleased
-        monkeypatch.setattr(foreground_leases, "bounds_of", lambda caller: SimpleNamespace(line=tuple(caller.job.split())))
+        monkeypatch.setattr(foreground_leases, "bounds_of", lambda caller: Limits(line=tuple(caller.job.split())))
         self.job.left_s = 0.0
         self.job.started.set()
         jobs = SimpleNamespace(live={self.job.key: self.job}, node="n2")

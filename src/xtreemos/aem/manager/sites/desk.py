@@ -10,7 +10,7 @@ import msgspec
 from xtreemos.aem.manager.events import AnswerUser, OriginAnswered, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
 from xtreemos.aem.manager.model import BadSubmission, Guest, JobUnknown, Outcome, QueryReply, Row, State
 from xtreemos.aem.manager.placement import Job
-from xtreemos.aem.manager.signed import peek_spec
+from xtreemos.aem.manager.signed import digest_of, peek_spec
 from xtreemos.aem.manager.sites import wire
 from xtreemos.aem.manager.sites.awaiting import Answering, Polling
 from xtreemos.aem.manager.sites.host import Host
@@ -114,7 +114,9 @@ class Desk:
             return {}
         site = wire.name_of(job.row.handover.site) if job.row.handover and job.row.state is State.HANDED else ""
         has_rights = self.table.access.lasts(job, self.table.now_s())
-        return msgspec.structs.asdict(wire.Whereabouts(True, "" if site else job.row.node, site, has_rights, job.started_at))
+        return msgspec.structs.asdict(
+            wire.Whereabouts(True, "" if site else job.row.node, site, has_rights, job.started_at, digest_of(job.record))
+        )
 
     def left_node(self, job: Job) -> None:
         """A job is no longer on its node."""

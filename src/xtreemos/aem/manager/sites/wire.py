@@ -191,6 +191,8 @@ class Whereabouts(msgspec.Struct, frozen=True):
     site: _Name = ""
     has_rights: bool = False
     started_at: Annotated[float, msgspec.Meta(ge=0, le=1e11)] | None = None
+    digest: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """See `signed.digest_of`. Managers before release 0.5 give none."""
 
 
 class Serving(msgspec.Struct, frozen=True):

@@ -30,6 +30,7 @@ from xtreemos.aem.manager.model import Answer, Cause, Ended, Said
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import XosError
 from xtreemos.foundation import formats
+from xtreemos.names import LINK_MARK
 
 SCHEMA_VERSION = 2
 VERSION_QUERY = "SELECT value FROM meta WHERE key = 'version'"
@@ -64,7 +65,7 @@ CREATE TABLE attempt (
     reason      TEXT NOT NULL DEFAULT '',   -- one line for people, if there is more to say than the exit
     exit        BLOB,                       -- jobd's exit record as MessagePack, for cause exited
     outbox      INTEGER NOT NULL DEFAULT 0, -- 1: the manager has not confirmed that this end is in its log
-    ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between; NULL: of a version that did not note them
+    ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between and a + behind a submitter; NULL: of a version that did not note them
     manager     TEXT NOT NULL DEFAULT '',   -- id of the site whose manager placed it (its fence is 'fence.VO@ID'); '': the core's
     proof       BLOB,                       -- the JobSpec.proof of a foreground job, kept after its end; NULL or empty: none
     confinement BLOB,                       -- its `interactive.Confinement` as MessagePack, kept after its end; NULL: not noted
@@ -155,7 +156,7 @@ def _attempt(row: Sequence[Any]) -> Attempt:
     decoded = None if exit_ is None else msgspec.msgpack.decode(exit_)
     return Attempt(
         job, number, origin, vo, user, name, AttemptState(state), record, bool(leased), life, bool(fenced),
-        accepted, started, ended, cause, reason, decoded, bool(outbox), (ancestors or "").rpartition(" ")[2],
+        accepted, started, ended, cause, reason, decoded, bool(outbox), (ancestors or "").rpartition(" ")[2].removesuffix(LINK_MARK),
     )  # fmt: skip
 
 
@@ -324,7 +325,7 @@ class NodeStore:
             (
                 offer.job, offer.attempt, offer.origin, offer.vo, offer.user, offer.name, state, b"" if offer.refusal else offer.record,
                 offer.leased, now_at, now_at if offer.refusal else None, said if offer.refusal else None, reason,
-                " ".join(one.job for one in offer.ancestors), offer.manager, offer.proof,
+                " ".join(one.job + LINK_MARK * one.is_submitter for one in offer.ancestors), offer.manager, offer.proof,
                 offer.confinement and msgspec.msgpack.encode(offer.confinement),
             ),
         )  # fmt: skip
@@ -482,11 +483,12 @@ class NodeStore:
             found = self._db.execute(asked, (job, vo, user)).fetchone()
         return msgspec.msgpack.decode(found[0], type=Confinement) if found and found[0] else None
 
-    def ancestors(self, vo: str, job: str) -> list[list[str]]:
-        """Return the ids of a job's ancestors for each of its attempts that was taken here, as far as they were noted."""
+    def ancestors(self, vo: str, job: str) -> list[list[Ancestor]]:
+        """Return a job's ancestors, without their attempts, for each of its attempts that was taken here, as far as they were noted."""
         with self._lock:
             asked = "SELECT ancestors FROM attempt WHERE job = ? AND vo = ? AND state != 'refused' AND ancestors IS NOT NULL"
-            return [text.split() for (text,) in self._db.execute(asked, (job, vo))]
+            lines = [text.split() for (text,) in self._db.execute(asked, (job, vo))]
+        return [[Ancestor(one.removesuffix(LINK_MARK), 0, is_submitter=one.endswith(LINK_MARK)) for one in line] for line in lines]
 
     def history(
         self, vo: str, user: str | None, since_at: float, limit: int, known: Collection[str] = ()

@@ -217,7 +217,7 @@ class Moving:
         """Raise UsageError for the periodic checkpoint of an unfinished detached job. Its next attempt could not tell that it has run."""
         jobs = {row["job"] for row in await self.checkpoints() if row["id"] in checkpoints}
         for status in await self._detached.statuses_of(sorted(jobs)) if jobs else ():
-            own = {status.job, *checkpoints_of_driver(status.job, [one.job for one in status.ancestors])}
+            own = {status.job, *checkpoints_of_driver(status.job, status.ancestors)}
             if status.has_ended or status.always or not (needed := own.intersection(checkpoints)):
                 continue
             try:  # a script may have killed the job just before
@@ -319,7 +319,7 @@ class Moving:
         if spec is None:
             return ""
         made = {row["id"]: row["made_at"] for row in await self.checkpoints() if not row.get("incomplete")}
-        if own := made.keys() & checkpoints_of_driver(job, [one.job for one in spec.ancestors]):
+        if own := made.keys() & checkpoints_of_driver(job, spec.ancestors):
             return max(own, key=made.__getitem__)
         if spec.resume == job or spec.resume not in made:
             return ""

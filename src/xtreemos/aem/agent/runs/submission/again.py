@@ -159,7 +159,7 @@ def _checkpoints(spec: JobSpec) -> tuple[str, ...]:
     """Return the names under which `--keep` saves a job."""
     if spec.keep_s is not None:
         return (spec.job,)
-    return keep.checkpoints_of_driver(spec.job, [one.job for one in spec.ancestors]) if has_keep(spec) else ()
+    return keep.checkpoints_of_driver(spec.job, spec.ancestors) if has_keep(spec) else ()
 
 
 async def remove_checkpoints(names: Sequence[str], remove: Callable[[str], Awaitable[None]]) -> None:
