@@ -498,6 +498,7 @@ class Saver:
             "since_at": running.started_at,
             "open_files": sorted(obstacles.open_files(pids)),
             "reserve_bytes": reserve_bytes,
+            "jobs": [running.job, *([running.part.of] if running.part else [])],
             "is_merged": not releases.can(target, releases.Feature.EXACT_TMP),
         }
         with (self.folder(running) / TMP_NAME).open("wb") as archive:

@@ -2,8 +2,8 @@
 
 The process is confined to the user's disk and runs as that user, because the user controls all files there, links included.
 
-The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along, and is unpacked
-into empty directories that only this job sees (`node.jobs.privatetmp`).
+The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along, except
+the TMPDIR of other batch jobs, and is unpacked into empty directories that only this job sees (`node.jobs.privatetmp`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import shutil
 import stat
 import sys
 import tarfile
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
+from xtreemos.foundation.batchfiles import TMP_PREFIX
 from xtreemos.foundation.criu import archives
 from xtreemos.foundation.criu.archives import PIECE_BYTES
 
@@ -52,11 +53,12 @@ def _opened(name: str, status: os.stat_result) -> Iterator[int]:
         os.close(fd)
 
 
-def _walk() -> Iterator[tuple[str, os.stat_result]]:
+def _walk(is_skipped: Callable[[str], bool]) -> Iterator[tuple[str, os.stat_result]]:
     """Yield all files, each directory before its entries. Sockets are left out, because CRIU makes those of the job."""
     names = list(PLACES)
     while names:
-        name = names.pop()
+        if is_skipped(name := names.pop()):
+            continue
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # another program has just removed it
             status = os.lstat(name)
             if name not in PLACES and not stat.S_ISSOCK(status.st_mode):
@@ -83,9 +85,11 @@ class Packer:
 
     The job's own files are its `open_files`, and those that have changed since its start at `since_at`.
     `is_merged`: the archive goes to a node that merges it into the shared /tmp.
+    `jobs`: the ids that the job's TMPDIR may have in its name.
     """
 
-    def __init__(self, *, since_at: float, open_files: Collection[str], reserve_bytes: int, is_merged: bool) -> None:
+    def __init__(self, *, since_at: float, open_files: Collection[str], reserve_bytes: int, is_merged: bool, jobs: Collection[str]) -> None:
+        self._jobs = jobs
         self._since_at = since_at
         self._open_files = set(open_files)
         self._reserve_bytes = reserve_bytes
@@ -99,11 +103,17 @@ class Packer:
 
     def pack(self) -> None:
         """Write all files. Raises OSError, SystemExit."""
-        for name, status in _walk():
+        for name, status in _walk(self._is_of_another_job):
             with contextlib.suppress(FileNotFoundError):  # another program has just removed it
                 self._add(name, status)
         sys.stdout.buffer.write(bytes(2 * tarfile.BLOCKSIZE))
         sys.stdout.buffer.flush()
+
+    def _is_of_another_job(self, name: str) -> bool:
+        """Tell whether this is another job's TMPDIR, in which this job has nothing open. A private /tmp has none, whatever the ids."""
+        if self._inherited is not None or not name.startswith(f"tmp/{TMP_PREFIX}") or name.count("/") > 1:
+            return False
+        return name.split(".")[1] not in self._jobs and not any(f"{one}/".startswith(f"{shown(name)}/") for one in self._open_files)
 
     def _has_changed(self, name: str, status: os.stat_result) -> bool:
         return status.st_ctime >= self._since_at if self._inherited is None else status.st_ctime_ns != self._inherited.get(name)
