@@ -79,7 +79,7 @@ class Bench:
         return sent
 
     def submit(self, number, **fields):
-        spec = JobSpec(job=job_name(number), vo="demo", user=fields.pop("user", "alice"), argv=["true"], detached=True, **fields)
+        spec = JobSpec(job=job_name(number), vo="demo", detached=True, **{"user": "alice", "argv": ["true"], **fields})
         self.records[spec.job] = (spec, b"record")
         return self.on(Submitted(number, spec.user, spec.job, b"record", spec))
 

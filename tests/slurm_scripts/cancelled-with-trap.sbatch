@@ -1,6 +1,5 @@
 #!/bin/bash
 #SBATCH -o out -e .err
-# Differs: A cancelled script that handles SIGTERM
 trap 'echo "cleaned up"; exit 0' TERM
 touch .ready
 while :; do sleep 0.2; done
@@ -12,8 +11,6 @@ while :; do sleep 0.2; done
 
 #= $ Submitted batch job ID
 #= $ exit 0
-#- job job.sh CANCELLED 0:0
-#+ job job.sh COMPLETED 0:0
-#- job next CANCELLED 0:0
-#+ job next COMPLETED 0:0
+#= job job.sh CANCELLED 0:0
+#= job next CANCELLED 0:0
 #= out: cleaned up

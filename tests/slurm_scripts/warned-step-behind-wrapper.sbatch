@@ -1,6 +1,5 @@
 #!/bin/bash
 #SBATCH -e .err
-# Differs: Signals to a step
 # The step's task is a wrapper, and the program with the handler is its child.
 cat >.program.py <<'END'
 import os, signal, time
@@ -17,5 +16,5 @@ srun bash -c 'trap "echo the wrapper is warned" USR1; python3 .program.py; true'
 
 #= $ exit 0
 #= job job.sh COMPLETED 0:0
-#- slurm-ID.out: the program is warned
+#= slurm-ID.out: the program is warned
 #= slurm-ID.out: the wrapper is warned

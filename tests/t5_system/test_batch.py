@@ -87,7 +87,7 @@ def test_a_job_of_slurm_s_waits_for_another(batch):
     assert batch(
         "slurm",
         f"{first}; sbatch -Q -d afterok:$id --wrap 'touch ok'; touch go; sbatch -Q -W -d afterany:$id --wrap 'touch any'; ls [ago]*",
-    )[2:] == ["any", "go"]
+    ) == ["any", "go"]
 
 
 def test_a_cancelled_job_ends_also_if_it_would_not(batch, grid):

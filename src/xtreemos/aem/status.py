@@ -51,6 +51,8 @@ NOT_RESTORED = "no node can restore its checkpoint"
 """Begins the manager's reason for such an end, in every release."""
 _LIMIT_CODES: Final = {REASON_TIME: 124, REASON_MEMORY: 137, REASON_NODE_MEMORY: 137}
 """The exit status of a program that a limit has cut short and that still exits with 0: those of timeout(1) and of SIGKILL."""
+_CANCELLED_CODE: Final = 143
+"""The same for a batch job that was cancelled: that of SIGTERM."""
 _SHELL_SIGNAL_CODES: Final = range(129, 193)
 
 
@@ -60,8 +62,10 @@ def is_success(record: ExitRecord) -> bool:
 
 
 def limit_code(record: ExitRecord) -> int:
-    """Return the exit status that stands in for the 0 of a program that a limit has cut short; 0 for every other end."""
-    return _LIMIT_CODES.get(str(record.get("reason")), 0) if record.get("code") == 0 else 0
+    """Return the exit status that stands in for the 0 of a program that a limit or a cancellation has cut short; else 0."""
+    if record.get("code") != 0:
+        return 0
+    return _LIMIT_CODES.get(str(record.get("reason")), _CANCELLED_CODE if record.get("cancelled") else 0)
 
 
 def with_lost_data(record: ExitRecord, reason: str) -> ExitRecord:

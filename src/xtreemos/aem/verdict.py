@@ -50,6 +50,8 @@ def judge(job: JobStatus) -> tuple[str, str]:
     if reason in _REASONS:
         return _REASONS[reason]
     more = f", {reason}" if reason else ""
+    if job.code is not None and (job.exit or {}).get("cancelled"):
+        return f"it was cancelled{more}", _ASKED
     if job.code is not None and job.outcome != "rejected":
         return f"exit code {job.code}{more}", _PROGRAM if job.code else ""
     if number := job.signal:

@@ -167,6 +167,8 @@ class SandboxSpec:
     input: tuple[str, int] | None = None
     serves_tasks: bool = False
     outlives: bool = False
+    has_grace: bool = False
+    """The other processes get time to handle a SIGTERM that has killed the program, as the steps of a batch script need."""
     lingers: bool = False
     """The job is an ssh session, whose background processes outlive its connection."""
     check: tuple[str, float] | None = None
@@ -329,6 +331,8 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
         argv += ["--check", spec.check[0], "--check-ms", str(round(spec.check[1] * 1000))]
     if spec.outlives:
         argv += ["--outlive"]
+    if spec.has_grace:
+        argv += ["--grace"]
     if spec.lingers:
         argv += ["--linger"]
     if spec.beside:

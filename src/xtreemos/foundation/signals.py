@@ -26,3 +26,12 @@ FROM_LOCAL = {local: number for number, local in TO_LOCAL.items()}
 def signal_name(number: int) -> str:
     """Return `SIGTERM` for 15, and `signal 44` for a signal without a name, as most real-time signals are."""
     return NAMES.get(number, f"signal {number}")
+
+
+SUPERVISOR = "srun"
+"""The process name of an `srun` that passes signals on to its tasks."""
+STEP_PIDS = (
+    f'_pids() {{ echo "$1"; read -r _c <"/proc/$1/comm" && [ "$_c" != {SUPERVISOR} ] || return 0; '
+    'for _p in $(command -p cat "/proc/$1"/task/*/children); do _pids "$_p"; done; }'
+)
+"""Defines the shell function `_pids PID`, which lists a process and its descendants, but none below a SUPERVISOR."""

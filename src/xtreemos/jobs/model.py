@@ -66,6 +66,8 @@ def state_of(row: Mapping[str, Any]) -> State:
     record = row.get("exit") or {}
     if record.get("reason") in _REASONS:
         return _REASONS[record["reason"]]
+    if record.get("cancelled"):
+        return State.CANCELLED
     if record.get("code") is not None:
         return State.DONE if record["code"] == 0 else State.FAILED
     if record.get("signal"):

@@ -2,7 +2,7 @@
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
  *        [--own-folder [--same-folder] [--keep-folder]] [--cwd DIR] [--file-timeouts] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
- *        [--shown FD]... [--outlive | --linger] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
+ *        [--shown FD]... [--outlive | --linger] [--grace] [--beside] [--check COMMAND --check-ms N] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
  * group (the kernel drops its stops); so init stays the session leader and the job is its child in a group of its own.
@@ -25,6 +25,7 @@
  * doctor says "unwell" and ends the program: TERM, and KILL after a grace. Without sh, COMMAND is split at its spaces.
  * With --linger, for an ssh session, the job lives as with --outlive, also after a hang-up. "left" is sent as soon as no process has the
  * outputs open. Later sessions may be guests in the PID namespace, so init ends only its own descendants, and exits after the guests.
+ * With --grace, for a batch job, what is left of a program that SIGTERM has killed gets TERM_GRACE_MS to handle the same signal.
  * With --beside init is not PID 1 but a guest in another job's PID namespace: it keeps, and ends, only what is below itself.
  *
  * With --latin-1 as the first word, all others and the environment hold each byte as the character with its number: crun takes only UTF-8.
@@ -101,6 +102,7 @@
 #define KEYCTL_JOIN_SESSION_KEYRING 1
 #define MAX_RLIMITS 16
 #define GRACE_MS 200
+#define TERM_GRACE_MS 5000 /* as foundation/jobd/machine.py has it */
 #define FIFO_WAIT_MS 5000
 #define MAX_TASKS 4096
 #define MAX_DEPTH 64
@@ -128,7 +130,7 @@ struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
-    int tty, nice, mask, own_folder, same_folder, keep_folder, no_folder, file_timeouts, stdio_from, stderr_from, serve, outlive, linger, shown, beside;
+    int tty, nice, mask, own_folder, same_folder, keep_folder, no_folder, file_timeouts, stdio_from, stderr_from, serve, outlive, linger, grace, shown, beside;
     long task, check_ms;
     const char *fifo, *cwd, *input, *check;
     off_t input_at;
@@ -207,6 +209,7 @@ static void parse(struct options *o, int argc, char **argv)
         if (!strcmp(name, "--file-timeouts")) { o->file_timeouts = 1; continue; }
         if (!strcmp(name, "--outlive")) { o->outlive = 1; continue; }
         if (!strcmp(name, "--linger")) { o->linger = 1; continue; }
+        if (!strcmp(name, "--grace")) { o->grace = 1; continue; }
         if (!strcmp(name, "--beside")) { o->beside = 1; continue; }
         if (i + 1 >= argc) usage(name);
         const char *value = argv[++i];
@@ -692,12 +695,22 @@ static int outlast(const struct options *o, const sigset_t *child)
     return 1;
 }
 
+/* Wait until only helpers are left, or the grace after SIGTERM is over. 0: nothing is left. */
+static int wait_for_handlers(const struct options *o, const sigset_t *child)
+{
+    struct rest rest;
+    for (int64_t end = now_ms() + TERM_GRACE_MS; look_at_rest(o, &rest), rest.count && now_ms() < end;)
+        if (!wait_for_rest(child, LOOK_MS)) return 0;
+    return 1;
+}
+
 /* See to what the program left, as a closed session does in the end: HUP, a grace, KILL. All of it is ours as it is orphaned, so
-   this comes to an end. Nothing outlives a program that was killed. */
+   this comes to an end. Nothing outlives a program that was killed, except by --grace. */
 static void end_the_rest(const struct options *o, const sigset_t *child, int status)
 {
     int is_killed = WIFSIGNALED(status) && !(o->linger && (WTERMSIG(status) == SIGHUP || WTERMSIG(status) == SIGPIPE));
     if (!reap_ended() || (!is_killed && !outlast(o, child))) return;
+    if (is_killed && o->grace && WTERMSIG(status) == SIGTERM && !wait_for_handlers(o, child)) return;
     signal_rest(o, SIGHUP);
     signal_rest(o, SIGCONT);
     if (!wait_for_rest(child, GRACE_MS)) return;

@@ -36,6 +36,7 @@ from xtreemos.adapters.batch.options import Answered
 from xtreemos.adapters.batch.slurm_looking import Cancellation, Listing
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL, SBATCH
 from xtreemos.adapters.batch.words import PARTITION, Grid, Order, both
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.errors import Unreachable, UsageError, XosError
 from xtreemos.foundation import documents, signals, stdout
 from xtreemos.jobs.client import Jobs
@@ -48,13 +49,22 @@ _TO_ALL: Final = frozenset({signal.SIGKILL, signals.STOP, signals.CONT})
 _TO_STEPS: Final = """\
 for file in $(grep -lzx "SLURM_JOB_ID=$2" /proc/[0-9]*/environ 2>/dev/null); do
   steps=${file%/*}/root$(tr '\\0' '\\n' <"$file" | sed -n 's/^XOS_BATCH_DIR=//p')/steps
-  for step in "$steps"/*; do kill -$1 "${step##*/}" 2>/dev/null && echo sent; done
+  for step in "$steps"/*; do kill -0 "${step##*/}" && { kill -$1 $(_pids "${step##*/}"); echo sent; }; done 2>/dev/null
   script=${steps%/steps}
   [ ! -d "$script" ] || { sed -n 's/^SigCgt:[[:space:]]*//p' "/proc/${script##*.}/status" 2>/dev/null; break; }
 done
 exit 0
 """
 """Runs beside a job, sends signal $1 to the running steps of job $2, and prints the mask of the signals that its script catches."""
+_TO_PROCESSES: Final = """\
+for file in $(grep -lzx "XOS_JOB=$1" /proc/[0-9]*/environ 2>/dev/null); do
+  folder=$(tr '\\0' '\\n' <"$file" | sed -n 's/^XOS_BATCH_DIR=//p')
+  [ -n "$folder" ] && kill -0 "${folder##*.}" || continue
+  kill -TERM $($2 "${folder##*.}"); echo sent; break
+done 2>/dev/null
+exit 0
+"""
+"""Runs beside job $1, and sends SIGTERM to the processes that the command $2 lists for its script."""
 _ENDING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
 _WITHOUT_MANAGER: Final = frozenset({"squeue", "scancel", "qdel"})
 
@@ -231,7 +241,7 @@ def _sbatch(call: Call) -> int:
     if typed.has("--wrap") and typed.words:
         raise UsageError("Script arguments are not permitted with --wrap option")
     order = slurm.sbatch(call.words, None if typed.has("--wrap") else read_script(typed.words), os.getcwd(), os.environ, call.grid)
-    return _submit(call, order, lambda number: str(number) if order.parsable else f"Submitted batch job {number}")
+    return _submit(call, order, lambda number: slurm.submitted(order, number))
 
 
 def _foreground(call: Call) -> int:
@@ -262,8 +272,10 @@ def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
         call.jobs.cancel([job.id for job in plan.jobs if job.id in own])  # last, because it ends this command
     else:
         by_steps = plan.scope == "steps" and plan.signal not in _TO_ALL
-        rest = [job.id for job in plan.jobs if not (by_steps and _signal_steps(call, job, plan.signal))]
-        call.jobs.send(plan.signal, rest, main_only=plan.scope == "script")
+        rest = [job for job in plan.jobs if not (by_steps and _signal_steps(call, job, plan.signal))]
+        if plan.signal == signal.SIGTERM:
+            rest = [job for job in rest if not _terminate(call, job, main_only=plan.scope == "script")]
+        call.jobs.send(plan.signal, [job.id for job in rest], main_only=plan.scope == "script")
     if call.outage and (plan.errors or not plan.jobs or not {tables.job_id(job) for job in plan.jobs} <= set(call.words)):
         hint = f"{len(plan.jobs)} running jobs were signalled; repeat the command later for any others"
         raise Unreachable("the job manager does not answer", hint)
@@ -277,6 +289,20 @@ def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
     return failure if plan.errors or (is_partial and not (plan.selects == "some" and plan.jobs)) else 0
 
 
+def _first_part(call: Call, job: Job) -> str:
+    """Return the id under which the script of a job runs."""
+    return next((one.id for one in call.known if one.started_by == job.id and one.part == 0 and not one.state.is_end), job.id)
+
+
+def _terminate(call: Call, job: Job, *, main_only: bool) -> bool:
+    """Send SIGTERM from beside a running script, and tell whether that was done. The manager would take it for a cancellation."""
+    if job.state is not State.RUNNING or job.label.kind not in BATCH_SYSTEMS:
+        return False
+    first = _first_part(call, job)
+    argv = ["sh", "-c", f"{signals.STEP_PIDS}\n{_TO_PROCESSES}", "scancel", first, "echo" if main_only else "_pids"]
+    return "sent" in call.jobs.run_beside(first, argv).split()
+
+
 def _signal_steps(call: Call, job: Job, number: int) -> bool:
     """Send a signal to the running steps of a job, as Slurm does; return False if all its processes are to get the signal instead.
 
@@ -284,8 +310,8 @@ def _signal_steps(call: Call, job: Job, number: int) -> bool:
     """
     if job.state is not State.RUNNING or job.label.kind != "slurm" or "tasks" not in job.notes:
         return False
-    first = next((one.id for one in call.known if one.started_by == job.id and one.part == 0 and not one.state.is_end), job.id)
-    said = call.jobs.run_beside(first, ["sh", "-c", _TO_STEPS, "scancel", str(number), str(job.number)]).split()
+    text = f"{signals.STEP_PIDS}\n{_TO_STEPS}"
+    said = call.jobs.run_beside(_first_part(call, job), ["sh", "-c", text, "scancel", str(number), str(job.number)]).split()
     if "sent" in said:
         return True
     if not said or number in _ENDING or int(said[-1], 16) >> (number - 1) & 1:

@@ -25,6 +25,7 @@ from typing import IO, Final, NoReturn
 from xtreemos.adapters.batch import steps
 from xtreemos.adapters.batch.steps import Allocation, Step, Task
 from xtreemos.errors import EXIT_OUTPUT, UsageError
+from xtreemos.foundation.signals import STEP_PIDS, SUPERVISOR
 from xtreemos.foundation.stdout import confirm
 
 LOOK_S: Final = 0.2
@@ -122,7 +123,7 @@ class Launch:
         self._failures: list[OSError] = []
         self._listeners: list[IO[bytes]] = []
         self._events: queue.SimpleQueue[tuple[int | None, int]] = queue.SimpleQueue()
-        """(rank, exit code) of a task that has ended, or (None, signal) for a signal to forward."""
+        """(rank, exit code) of a task that has ended, or (None, signal) for a signal to forward, negated if it is from the node."""
 
     def run(self) -> int:
         """Run all tasks to their end, and return the largest exit code. Raises UsageError if a file or folder is missing."""
@@ -132,8 +133,9 @@ class Launch:
         streams = [(self._input(task), self._output(task, 1), self._output(task, 2)) for task in self._tasks]
         if len(self._tasks) == 1 and self._tasks[0].host == self._job.here and not (step.label or step.wall_s):
             self._become(streams[0])
-        for number in FORWARDED:
-            signal.signal(number, lambda number, _frame: self._events.put((None, number)))
+        signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)
+        threading.Thread(target=self._hear_signals, daemon=True).start()
+        Path("/proc/self/comm").write_text(SUPERVISOR, encoding="ascii")
         for task, files in zip(self._tasks, streams, strict=True):
             self._start(task, *files)
         if self._listeners:
@@ -150,6 +152,12 @@ class Launch:
             return code
         print(f"srun: error: writing the output failed: {self._failures[0].strerror}", file=sys.stderr)
         return EXIT_OUTPUT if code in (0, 128 + signal.SIGPIPE) else code
+
+    def _hear_signals(self) -> None:
+        """A sender outside the job's PID namespace is the node, whose signals have no process id."""
+        while True:
+            heard = signal.sigwaitinfo(FORWARDED)
+            self._events.put((None, heard.si_signo if heard.si_pid else -heard.si_signo))
 
     def _copy_lines(self, source: IO[bytes], target: int, label: bytes) -> None:
         """Copy a task's output with a label before each line. If that fails, the task gets SIGPIPE."""
@@ -216,7 +224,7 @@ class Launch:
                 stdout=piped or stdout,
                 stderr=piped or stderr,
                 bufsize=0,
-                preexec_fn=_ignore_forwarded if preface else None,  # noqa: PLW1509  # it takes no lock
+                preexec_fn=_ignore_forwarded if preface else _obey_forwarded,  # noqa: PLW1509  # it takes no lock
             )
         except OSError as error:
             self._events.put((task.rank, _not_started(argv[0], error)))
@@ -255,7 +263,7 @@ class Launch:
                 end_s, next_signal = _job_clock_s() + GRACE_S, signal.SIGKILL
                 continue
             if rank is None:
-                self._signal(value)
+                self._signal(abs(value), to_all=value > 0)
                 continue
             left, code = left - 1, 128 - value if value < 0 else value
             worst = max(worst, code)
@@ -270,16 +278,29 @@ class Launch:
                 end_s, why = _job_clock_s() + patience_s, f"the end of task {rank}"
         return worst
 
-    def _signal(self, number: int) -> None:
-        remote: dict[int, list[str]] = {}
+    def _signal(self, number: int, *, to_all: bool = True) -> None:
+        """Signal all processes of the tasks. Without `to_all`, spare the descendants on this host, which the node signals itself."""
+        pids: dict[int, list[str]] = {}
         for rank, child in self._children.items():
-            if (task := self._tasks[rank]).host == self._job.here:
+            if (
+                task := self._tasks[rank]
+            ).host != self._job.here:  # one that is still starting has no file, and gets the later SIGKILL
+                pids.setdefault(task.host, []).append(f"$(cat {self._pid_file(task)})")
+            elif not to_all:
                 child.send_signal(number)
-            else:
-                remote.setdefault(task.host, []).append(self._pid_file(task))
-        for host, files in remote.items():  # a task that is still starting has no file yet, and gets the later SIGKILL
-            command = f"for f in {' '.join(files)}; do kill -{int(number)} $(cat $f); done 2>/dev/null"
-            subprocess.run([self._rsh, "-n", self._job.hosts[host], command], check=False)
+            elif child.returncode is None:
+                pids.setdefault(task.host, []).append(str(child.pid))
+        for host, words in pids.items():
+            command = f"exec 2>/dev/null; {STEP_PIDS}; kill -{int(number)} $(for f in {' '.join(words)}; do _pids $f; done)"
+            shell = ["/bin/sh", "-c"] if host == self._job.here else [self._rsh, "-n", self._job.hosts[host]]
+            subprocess.run([*shell, command], check=False)
+
+
+def _obey_forwarded() -> None:
+    """A task must not inherit the mask of its supervisor, nor what a shell ignores for a background command."""
+    for number in FORWARDED:
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
 
 
 def _ignore_forwarded() -> None:

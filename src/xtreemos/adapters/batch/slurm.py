@@ -97,6 +97,11 @@ def sbatch(arguments: Sequence[str], text: str | None, folder: str, caller: Mapp
     return Order(_finished(gridlines.applied(wanted, of_grid), caller), chosen.notes(), **flags)
 
 
+def submitted(order: Order, number: int) -> str:
+    """Return what `sbatch` prints for a job that it has submitted."""
+    return str(number) if order.parsable else "" if order.quiet else f"Submitted batch job {number}"
+
+
 def queue_options(chosen: Chosen) -> dict[str, object]:
     """Return the options of `xos sub` for `--hold` and `--nice`."""
     nice = slurm_options.priority(chosen.get("--nice") or slurm_options.NICE_DEFAULT, "--nice") if chosen.has("--nice") else 0

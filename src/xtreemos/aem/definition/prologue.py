@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from xtreemos.foundation.batchfiles import PLACES, TMP_PREFIX
+from xtreemos.foundation.signals import STEP_PIDS
 
 _HOST_FILES: Final = ("HYDRA_HOST_FILE", "OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile")
 _PAUSED: Final = '$(command -p cat "/run/xos/app/paused/$XOS_JOB" || echo 0)'
@@ -52,7 +53,11 @@ LIMIT_SLACK_S: Final = 10
 """The node's clock for the time limit starts somewhat before the script's."""
 RESTART_COUNT: Final = '[ -z "$XOS_RESTARTS" ] || export SLURM_RESTART_COUNT="$XOS_RESTARTS"\nunset XOS_RESTARTS\n'
 GRANTED: Final = 'echo "salloc: Granted job allocation $SLURM_JOB_ID" >&2\n'
-_TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} "${{_f##*/}}"; done'
+_TO_STEPS: Final = 'for _f in "$_dir"/steps/*; do kill -{number} $(_pids "${{_f##*/}}"); done'
+RELEASED_TIMER: Final = _TIMER.format(
+    after_s=1, paused=_PAUSED, now=_NOW, send='for _f in "$_dir"/steps/*; do kill -1 "${_f##*/}"; done'
+)
+"""An example of the timer for steps in release 0.4, which signalled only their tasks."""
 SIGNAL_VARIABLE: Final = "XOS_BATCH_SIGNAL"
 """`[B:]NUMBER@SECONDS`, from which `amendment.restated` makes the timer for another time limit."""
 SIGNAL_AFTER_S_MIN: Final = 10
@@ -120,7 +125,7 @@ def host_file(ranks: Sequence[int]) -> str:
 
 def timer(after_s: float, number: int, *, to_script: bool) -> str:
     """Return the text that sends a signal after so long: to the script itself, or else to its running steps."""
-    send = f"kill -{number} $$" if to_script else _TO_STEPS.format(number=number)
+    send = f"kill -{number} $$" if to_script else f"{STEP_PIDS}; {_TO_STEPS.format(number=number)}"
     return _TIMER.format(after_s=f"{max(after_s, 1):.0f}", paused=_PAUSED, now=_NOW, send=send)
 
 

@@ -26,6 +26,7 @@ import itertools
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from signal import SIGTERM
 from typing import Any, Final
 
 import msgspec
@@ -657,7 +658,9 @@ class Machine:
         elif kind is End.EXITED and (job.always or is_requeued) and not job.row.cancelled:
             self._start_again(job, record)
         elif kind is End.EXITED:
-            self._end(job, Outcome.EXITED, end.reason, parallel.with_parts(end.exit, job.parts_end))
+            exit_ = parallel.with_parts(end.exit, job.parts_end)
+            is_cancelled = job.row.cancelled and job.is_batch
+            self._end(job, Outcome.EXITED, end.reason, exit_ | {"cancelled": True} if exit_ and is_cancelled else exit_)
         elif kind is End.KILLED and (job.row.cancelled or end.by_user or not job.always):
             self._end(job, Outcome.KILLED, end.reason, record if end.by_user and record.get("signal") else None)
         else:
@@ -1396,7 +1399,8 @@ class Machine:
             raise TryLater(f"node {job.row.node} does not answer, so job {job.row.job} cannot be signalled", "try again when it is back: xos ps")
         else:
             node = self._node(job.row.node)
-            if job.always and ends_it and not job.row.cancelled:
+            is_cancellation = ends_it if job.always else tree and signal == SIGTERM and job.is_batch
+            if is_cancellation and not job.row.cancelled:
                 self._write(job, cancelled=True, signalled=True)  # if the signal fails, its user is told
             orders = self._orders(node, [], [Kill(job.row.job, job.row.attempt, signal, tree)])
             self._send.append(SendSignal(node.name, orders, event.reply, self.view(job)))

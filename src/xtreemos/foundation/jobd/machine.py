@@ -300,6 +300,8 @@ class JobMachine:
         self._out_of_time = False
         self._unwell = False
         self._told_to_end_s: float | None = None
+        self._grace_ends_s: float | None = None
+        """After a SIGTERM to all processes, they may handle it until then, even if the program exits sooner."""
         self._oom_kills = 0
         self._losing_since_s: float | None = None
         """Since this time, each `note_oom_kills` has found new ones."""
@@ -501,10 +503,13 @@ class JobMachine:
         self._unwell = True
         return ()
 
-    def _on_said_ended(self, event: SaidEnded, _now_s: float) -> Effects:
+    def _on_said_ended(self, event: SaidEnded, now_s: float) -> Effects:
         self._said = event
-        # of a program that was killed init ends the rest itself
-        return self._end_the_rest() if self._told_to_end_s is not None and event.signal is None else ()
+        if self._told_to_end_s is None or event.signal is not None:  # of a program that was killed init ends the rest itself
+            return ()
+        if self._grace_ends_s is not None and (left_s := self._grace_ends_s - now_s) > REST_GRACE_S:
+            return (Arm(left_s, GraceOver()),)
+        return self._end_the_rest()
 
     def _end_the_rest(self) -> Effects:
         return (SignalTree(SIGHUP), SignalTree(SIGCONT), Arm(REST_GRACE_S, GraceOver()))
@@ -526,6 +531,7 @@ class JobMachine:
             return self._on_ordered_to_the_rest(number, now_s)
         if number in ENDING:
             self._told_to_end_s = now_s
+            self._grace_ends_s = now_s + TERM_GRACE_S if (number, event.reach) == (SIGTERM, Reach.TREE) else None
         if event.reach is Reach.TREE or number == SIGKILL:
             return (SignalTree(number),)
         # a shell stops and continues whole groups, and a ghost cannot tell that from a stop of the ghost alone

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from xtreemos.aem import folders
 from xtreemos.aem.definition import legacy
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
 from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
 from xtreemos.foundation import jobnet, sandbox
 from xtreemos.foundation.jobranges import Ranges
@@ -251,6 +252,7 @@ class Sandboxes:
             input=(spec.input.path or INNER_INPUT, spec.input.offset) if spec.input else None,
             serves_tasks=serves_tasks,
             outlives=spec.detached and not (spec.course and spec.course.always),
+            has_grace=Label.of(spec.notes, " ".join(spec.argv), "").kind in (*BATCH_SYSTEMS, "srun"),
             check=(spec.course.check, spec.course.check_s) if spec.course and spec.course.check else None,
             shown=tuple(number for number in (1, 2) if number in spec.shown),
             work=(*work, Bind(str(folder_of(self._paths, spec.vo)), INNER_FOLDER, writable=False)),

@@ -166,6 +166,13 @@ def test_when_the_program_is_over_a_signal_means_all_that_it_left():
     assert machine.on(m.Ordered(2, GROUP), 6.0) == (m.SignalTree(2), *END_THE_REST)
 
 
+@pytest.mark.parametrize(("number", "at_s", "left_s"), [(15, 4.0, 4.0), (15, 9.0, None), (2, 4.0, None)])
+def test_after_sigterm_to_all_processes_they_keep_their_grace_when_the_program_exits(number, at_s, left_s):
+    machine = running()
+    machine.on(m.Ordered(number, TREE), 3.0)
+    assert machine.on(ended(0), at_s) == ((m.Arm(left_s, m.GraceOver()),) if left_s else END_THE_REST)
+
+
 def test_what_a_program_leaves_ends_if_it_was_asked_to_end_itself():
     machine = running()
     machine.on(m.Ordered(15, PROGRAM), 3.0)

@@ -11,6 +11,7 @@ import dataclasses
 import logging
 import os
 import time
+from signal import SIGTERM
 from typing import Any, Final
 
 import msgspec
@@ -26,6 +27,7 @@ from xtreemos.aem.agent.runs.parts.checkpoints import ASK_S, LostUnsaved, PartCh
 from xtreemos.aem.agent.runs.parts.group import PartGroup
 from xtreemos.aem.agent.runs.parts.search import PartSearch, PartStarter
 from xtreemos.aem.agent.runs.parts.specs import named, part_of, restored
+from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import (
     JobSpec,
@@ -320,7 +322,10 @@ class ParallelRun:
         if self._group is not None:
             if number in ENDING_SIGNALS:
                 self._checkpoints.note_ending_signal(self._group.living())
-            await self._group.signal(number, group=group)
+            is_batch = Label.of(self.spec.notes, " ".join(self.spec.argv), "").kind in BATCH_SYSTEMS
+            await self._group.signal(
+                number, group=group or (is_batch and number == SIGTERM)
+            )  # a cancellation reaches the steps, too
         elif number in ENDING_SIGNALS and self._supervising.cancel():
             self._record = {"code": None, "signal": number, "core": False}
 
