@@ -24,6 +24,7 @@ _REASONS = {
     reasons.REASON_NOT_EXECUTABLE: ("its program is not executable", "your command"),
     reasons.REASON_NO_FOLDER: ("its working folder was out of reach", "your path, or the grid's files"),
     reasons.REASON_NO_INPUT: ("the file for its input was out of reach", "your path, or the grid's files"),
+    reasons.REASON_SLOW_START: (reasons.REASON_SLOW_START, _NODE),
     reasons.REASON_UNWELL: ("its health check failed", _PROGRAM),
     reasons.REASON_JOBD: ("the node lost it", _NODE),
     reasons.REASON_UNSAVED: (reasons.REASON_UNSAVED, _NODE),

@@ -72,7 +72,7 @@ def of_report(end: model.Ended, *, lacks_parts_end: bool) -> End:
 
 
 def is_start_in_outage(record: Mapping[str, Any]) -> bool:
-    """Tell whether an outage has kept init from entering the working folder, so that the program has not run."""
+    """Tell whether an outage or an overload has kept init from entering the working folder, so that the program has not run."""
     return record.get("errno") in OUTAGE_ERRNOS
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -75,6 +76,7 @@ from xtreemos.foundation.jobd.model import (
     Busy,
     NoSpare,
     Restore,
+    SaidNoFolder,
     SaidStarted,
     Saved,
     StartFailed,
@@ -88,11 +90,12 @@ from xtreemos.foundation.jobd.model import (
     window_size,
 )
 from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
+from xtreemos.foundation.jobd.reasons import REASON_SLOW_START
 from xtreemos.foundation.jobd.restorer import Restorer
 from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, SpoolStream, send_spooled
 from xtreemos.foundation.jobd.task import Tasks
-from xtreemos.foundation.proctree import pid_inside
+from xtreemos.foundation.proctree import pid_inside, pids_below
 
 START_TIMEOUT_S = 30.0
 START_GRACE_S = 10.0
@@ -259,8 +262,15 @@ class Job:
             self._loop.call_later(START_GRACE_S, partial(self._kill_starting, child))
 
     def _kill_starting(self, child: int) -> None:
-        if self.machine.state is State.STARTING:  # so one of the two is our child yet, and nobody else has its number
-            os.kill(self.pid or child, signals.SIGKILL)
+        """A program that init has forked may have run, so init's report is awaited. Without one, the start costs no retry."""
+        if self.machine.state is not State.STARTING:  # otherwise one of the two is our child yet, and nobody else has its number
+            return
+        if self.pid and self._when_started:
+            if pids_below(self.pid):
+                return
+            self._begin()
+            self._apply(SaidNoFolder(errno.ETIMEDOUT, REASON_SLOW_START))
+        os.kill(self.pid or child, signals.SIGKILL)
 
     def _abort(self, outer: list[int], console: Console | None) -> None:
         self._apply(StartRefused())

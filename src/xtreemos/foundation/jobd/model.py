@@ -378,7 +378,7 @@ class SaidNoExec:
 
 @dataclass(frozen=True, slots=True)
 class SaidNoFolder:
-    """The program was not executed: its working folder could not be entered, or the file that it should read not be opened."""
+    """The program was not executed: its working folder or its input file was out of reach, or init did not get that far in time."""
 
     errno: int
     reason: str = REASON_NO_FOLDER

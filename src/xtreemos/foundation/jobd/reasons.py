@@ -17,4 +17,5 @@ REASON_UNWELL = "health check failed"
 REASON_NOT_FOUND = "program not found"
 REASON_NOT_EXECUTABLE = "program not executable"
 REASON_NO_FOLDER = "working folder out of reach"  # nothing ran
+REASON_SLOW_START = "its sandbox did not start in time"  # nothing ran
 REASON_NO_INPUT = "the file for its standard input out of reach"  # nothing ran

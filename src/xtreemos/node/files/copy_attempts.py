@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from xtreemos.aem.jobspec import REPEATS_NOTE, JobSpec
 from xtreemos.aem.status import ExitRecord, was_cut_off
-from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
+from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT, REASON_SLOW_START
 from xtreemos.node.files.results import CUT_SHORT
 from xtreemos.node.jobs.running import Running
 from xtreemos.transfer.copies.attempts import KILLED, OPEN, Attempt, AttemptLog, with_descendants
@@ -70,7 +70,7 @@ def is_clean(running: Running, record: ExitRecord) -> bool:
         return False
     if running.is_of_former_jobd:  # a reboot may have lost its data
         return False
-    if record.get("reason") in (REASON_NO_FOLDER, REASON_NO_INPUT):
+    if record.get("reason") in (REASON_NO_FOLDER, REASON_NO_INPUT, REASON_SLOW_START):
         return True
     if record.get("reason") in CUT_SHORT:
         return False
