@@ -246,6 +246,7 @@ cat > link.sh <<'E'
 #!/bin/sh
 #PBS -l walltime=1:00 -V
 #$ -l h_rt=60
+#XOS --lost-after 10m --repeatable-children
 cd ~/batch; echo ${{#PATH}} >> links
 if [ $(wc -l < links) -lt {links} ]; then qsub link.sh 2>> errors || touch ended; else touch ended; fi
 E

@@ -183,7 +183,10 @@ def _end(vo: str, full_name: str, *, is_job: bool) -> None:
 
 def _ask(vo: str | None, method: str, params: dict[str, Any], fds: tuple[int, ...] = ()) -> Any:
     """Call the agent of the log-in, from a thread of its own: the caller's thread may run an event loop, as in a notebook."""
-    from xtreemos.fabric import rpc
+    try:
+        from xtreemos.fabric import rpc
+    except ImportError as error:
+        raise NotLoggedIn("the package that jobs see cannot call the agent of a log-in", "in a job, unset XOS_AGENT_DIR") from error
 
     async def call() -> Any:
         try:

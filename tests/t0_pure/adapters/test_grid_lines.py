@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from xtreemos.adapters.batch import commands, gridengine, pbs, slurm
+from xtreemos.adapters.batch import commands, gridengine, gridlines, pbs, slurm
+from xtreemos.adapters.batch.options import Chosen
 from xtreemos.aem import keep, options
 from xtreemos.aem.agent.commands import scripts
 from xtreemos.aem.definition import table
@@ -69,16 +70,38 @@ def test_the_line_adds_to_the_directives():
         ("--count 1", "has its own form of --count"),
         ("--always", "--always is not possible for a batch script"),
         ("--vo other", "--vo is not possible"),
-        ("--help", "--help is no option"),
-        ("--nosuch", "unrecognized arguments: --nosuch"),
-        ("--retry 2 ./program", "unrecognized arguments: ./program"),
-        ("--checkpoint-every soon", "--checkpoint-every"),
+        ("--help", "--help is not possible"),
+        ("--nosuch", "--nosuch is not possible"),
+        ("--retry 2 ./program", "./program is not possible"),
+        ("--adopt yes", "yes is not possible"),
+        ("--adopt=yes", "--adopt takes no value"),
+        ("--folder --adopt", "--folder needs a value"),
+        ("--image=", "--image needs a value"),
         ("--on 'a=='", ""),
     ],
 )
 def test_a_line_that_makes_no_sense_is_refused(system, line, error):
     with pytest.raises(UsageError, match=f"#XOS in s.sh: .*{error}"):
         order("", f"#XOS {line}", system)
+
+
+def test_the_parser_of_xos_sub_judges_the_values():
+    job = definition("", "#XOS --keep --keep 1m --checkpoint-every=2m --retry --image a --image b")
+    assert (job.keep_s, job.retry, job.image) == (120, 3, "b")
+    with pytest.raises(UsageError, match="'soon' is no duration"):
+        definition("", "#XOS --checkpoint-every soon")
+
+
+def test_the_line_knows_the_options_as_their_table_does():
+    taken = [one for one in table.OPTIONS if one.in_scripts == "yes"]
+    assert set(gridlines.SWITCHES) == {one.shown for one in taken if not one.metavar}
+    assert set(gridlines.VALUE_OPTIONAL) == {one.shown for one in taken if one.metavar and one.bare is not None}
+    assert set(gridlines.VALUE_NEEDED) == {one.shown for one in taken if one.metavar and one.bare is None}
+    assert set(gridlines.OWN) == {
+        flag for one in table.OPTIONS if one.in_scripts == "own" for flag in (one.shown, one.short) if flag
+    }
+    for one in taken:
+        assert list(gridlines.options_in(f"#XOS {one.shown} {'a==1' * bool(one.metavar)}", "s.sh", Chosen([], []), "")) == [one.key]
 
 
 def test_a_line_after_the_first_command_is_named():

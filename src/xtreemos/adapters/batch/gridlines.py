@@ -1,11 +1,13 @@
 """The `#XOS` lines of a batch script: options of `xos sub`, in a comment that the script's own batch system skips. Pure.
 
-The parser of `xos sub` reads them, and `Option.in_scripts` says which are allowed. Options that the batch system has itself are
-refused, because the job's variables and listings are derived from its own directives.
+Jobs submit scripts too, and have only the standard library. The words are therefore only split here, and the parser of `xos sub`
+judges the values. Options that the batch system has itself are refused, because the job's variables and listings are derived from
+its own directives. A test compares the lists below with `Option.in_scripts`.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,6 +18,14 @@ from xtreemos.foundation import query
 from xtreemos.jobs.script import Wanted
 
 PREFIX: Final = "#XOS"
+SWITCHES: Final = ("--no-smt", "--adopt", "--repeatable-children", "--drop-connections", "--file-timeouts")
+VALUE_OPTIONAL: Final = ("--checkpoint-every", "--retry")
+VALUE_NEEDED: Final = ("--on", "--reservation", "--within", "--lost-after", "--image", "--files", "--folder", "--notify")
+TAKEN: Final = (*VALUE_OPTIONAL, *VALUE_NEEDED, *SWITCHES)
+OWN: Final = (
+    "--cpus", "--memory", "--time", "--gpus", "--node", "--count", "--at-once", "--nodes", "--env", "-e", "--cwd", "--output", "-o",
+    "--after", "--begin", "--hold", "--priority", "--label",
+)  # fmt: skip
 
 
 def options_in(text: str, name: str, chosen: Chosen, own_prefix: str) -> dict[str, Any]:
@@ -28,7 +38,7 @@ def options_in(text: str, name: str, chosen: Chosen, own_prefix: str) -> dict[st
         own_prefix: the prefix of the batch system's own directives.
 
     Raises:
-        UsageError: an option is unknown, has a wrong value, or has no place in a batch script.
+        UsageError: an option is unknown, lacks its value, or has no place in a batch script.
     """
     found = words.directives(text, PREFIX, name)
     chosen.remark(*found.remarks)
@@ -36,32 +46,37 @@ def options_in(text: str, name: str, chosen: Chosen, own_prefix: str) -> dict[st
 
 
 def _parsed(given: list[str], place: str, own_prefix: str) -> dict[str, Any]:
-    from xtreemos.aem import options  # most scripts have no such line, and need not wait for this import
-    from xtreemos.aem.definition import table
-    from xtreemos.aem.definition.model import JobDefinition
-
-    takes = f"{PREFIX} takes {', '.join(one.shown for one in table.OPTIONS if one.in_scripts == 'yes')}"
+    takes = f"{PREFIX} takes {', '.join(TAKEN)}"
+    found, left = dict[str, Any](), deque(given)
+    while left:
+        flag, equals, attached = left.popleft().partition("=")
+        flag = "--checkpoint-every" if flag == "--keep" else flag
+        if flag in OWN:
+            raise UsageError(f"{place}: the batch system has its own form of {flag}", f"state it in a {own_prefix} line")
+        if flag not in TAKEN:
+            raise UsageError(f"{place}: {flag[:80]} is not possible for a batch script", takes)
+        value = attached if equals else None
+        if value is None and flag not in SWITCHES and left and not left[0].startswith("-"):
+            value = left.popleft()
+        if flag in SWITCHES and equals:
+            raise UsageError(f"{place}: {flag} takes no value", takes)
+        if value == "" or (value is None and flag in VALUE_NEEDED):
+            raise UsageError(f"{place}: {flag} needs a value", takes)
+        key = "keep" if flag == "--checkpoint-every" else flag.removeprefix("--")  # agents of all releases know --keep
+        earlier = found[key] if isinstance(found.get(key), list) else []
+        found[key] = True if value is None else [*earlier, value]
     try:
-        fields, named = options.fields_of("sub", given), options.fields_named("sub", given)
-    except options.HelpWanted:
-        raise UsageError(f"{place}: --help is no option of a job", takes) from None
-    except UsageError as error:
-        raise UsageError(f"{place}: {error.message.removeprefix('sub: ')}", takes) from error
-    used = [one for one in table.OPTIONS if one.field in named]
-    for option in used:
-        if option.in_scripts == "own":
-            raise UsageError(f"{place}: the batch system has its own form of {option.shown}", f"state it in a {own_prefix} line")
-        if option.in_scripts == "no":
-            raise UsageError(f"{place}: {option.shown} is not possible for a batch script", takes)
-    job = JobDefinition([], **fields)
-    return {one.key: [word.partition("=")[2] for word in one.words(job)] if one.metavar else True for one in used}
+        query.all_of(found.get("on", ()))
+    except query.BadQuery as error:
+        raise UsageError(f"{place}: --on: {error.line()}") from error
+    return found
 
 
 def applied(wanted: Wanted, options: dict[str, Any]) -> Wanted:
     """Return a job with the result of `options_in`. Options that `Wanted` has as fields go there, so that all readers see them."""
     rest = dict(options)
     where = [one for one in (wanted.where, *rest.pop("on", ())) if one]
-    image = wanted.image or "".join(rest.get("image", ())) or None
+    image = wanted.image or rest.get("image", [None])[-1]
     rest.pop("image", None)
     retry = 0 if "keep" in rest or "retry" in rest else wanted.retry  # the count of --requeue must not limit restores
     where_text = query.all_of(where) if "on" in options else wanted.where

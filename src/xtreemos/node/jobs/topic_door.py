@@ -47,6 +47,7 @@ CLIENT: Final = (
         str(path.relative_to(modules() / "xtreemos"))
         for pattern in ("adapters/batch/*.py", "futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")
         for path in sorted((modules() / "xtreemos").glob(pattern))
+        if path.parent.name != "scheduling" or path.stem not in ("family", "holds", "wire")  # these need msgspec
     ),
 )  # fmt: skip
 """Files of the package with which those clients need nothing but the standard library."""
