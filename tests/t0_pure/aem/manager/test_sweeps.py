@@ -22,7 +22,7 @@ from xtreemos.aem.manager.model import Cause, Ended, Outcome, QueryReply, State
 from xtreemos.aem.options import parse
 from xtreemos.aem.recovery.ends import GRID_STOPPED
 from xtreemos.aem.status import NOT_RESTORED, EarlierAttempt, JobStatus
-from xtreemos.errors import RemoteError, UsageError
+from xtreemos.errors import PermissionRefused, RemoteError, UsageError
 
 
 class Sweeps(Bench):
@@ -318,6 +318,30 @@ def test_a_job_repeats_its_kept_child_under_a_new_id_and_removes_no_checkpoint()
     vo.end(job, 1)
     plan = Line(vo).plan(job, parent=parent)
     assert (plan.specs[0].job != job, plan.checkpoints) == (True, ())
+
+
+@pytest.mark.parametrize("submitter", ["log-in", "other session", "child"])
+def test_a_job_or_session_repeats_no_job_that_it_has_not_submitted(submitter):
+    vo = Sweeps()
+    [session], [other] = vo.array(), vo.array()
+    line = {"log-in": (), "other session": (other,), "child": (session, other)}[submitter]
+    [job] = vo.array(ancestors=tuple(Ancestor(one, 1) for one in line))
+    vo.end(job, 1)
+    with pytest.raises(PermissionRefused, match=f"has not submitted job {job}") as refused:
+        Line(vo).plan(job, parent=session)
+    assert "xos login" in refused.value.hint
+    assert Line(vo).again(job) == [job]
+
+
+def test_a_session_names_the_skipped_job_of_a_log_in_and_does_not_repeat_it():
+    vo = Sweeps()
+    [session] = vo.array()
+    [job] = vo.array(ancestors=(Ancestor(session, 1),))
+    [skipped] = vo.array(course=Course(after={job: "ok"}))
+    vo.end(job, 1)
+    plan = Line(vo).plan(job, parent=session)
+    assert [spec.job for spec in plan.specs] == [job]
+    assert plan.note().startswith(f"job {skipped} stays skipped")
 
 
 def test_a_checkpoint_that_cannot_be_removed_stops_the_repetition_and_a_missing_one_does_not():

@@ -7,6 +7,8 @@ back the files that its user has just repaired.
 A job gets a new id if the manager is of an earlier release, or if it has `--keep` and another job asks, which may not remove checkpoints.
 Such a job names the old one in a note, and stands for it in the next `--again`, as does a job of `xos restart`.
 A job that needs its success gets a new id too, because a job waits only for earlier ones.
+
+A job or session repeats only the jobs that it has submitted itself. The manager lets it replace no other, and its note would not count.
 """
 
 from __future__ import annotations
@@ -32,11 +34,12 @@ from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.jobspec import NOTES_BYTES_MAX, REPEATS_NOTE, JobSpec
 from xtreemos.aem.manager.model import AGAIN_IN_PLACE
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, XosError
+from xtreemos.errors import NotFound, PermissionRefused, XosError
 from xtreemos.names import array_id, array_of, job_id, task_id, task_index
 
 AT_ONCE = 16
 REMOVED_AT_ONCE = 4
+AT_A_LOGIN = "use `xos sub --again` on a machine where you have run `xos login`"
 Resolve = Callable[[JobDefinition], Awaitable[JobDefinition]]
 
 
@@ -105,6 +108,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
 
     Raises:
         NotFound: there is no such job, or the VO's log has dropped what it was.
+        PermissionRefused: `parent` has not submitted one of the failed jobs.
     """
     changes.check(chosen)
     named = await resolve(chosen.argv, detached, vo)
@@ -121,6 +125,8 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         if job not in statuses:
             raise detached.unless_absent(NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`"))
         if statuses[job].has_failed:
+            if parent not in (None, statuses[job].started_by):
+                raise PermissionRefused(f"this job or session has not submitted job {job}, so it cannot repeat it", AT_A_LOGIN)
             if (found := await submissions.of(statuses[job])) is None:
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
             specs[job] = await changing.applied(found, statuses[job].record_seq)
@@ -130,10 +136,15 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
     skipped = await _skipped(detached, [one for one in listed if one.job not in successors]) if in_place else []
     by_id = {one.job: one for one in skipped if one.job not in specs}
     followers = {job: found for job, one in by_id.items() if (found := await submissions.of(one)) is not None}
+    left: list[str] = []
     for status, found in ((by_id[job], followers[job]) for job in _in_order(followers, by_id)):  # each site counts for itself
         moved = _replaced(found, successors).values()
         causes = (specs.keys() & {*_awaited(found), *moved}) | continued.intersection(moved)
-        if any(_follows(status, statuses[job]) for job in causes):
+        if not any(_follows(status, statuses[job]) for job in causes):
+            continue
+        if parent not in (None, status.started_by):
+            left.append(f"job {status.job} stays skipped, because it was submitted elsewhere: {AT_A_LOGIN}")
+        else:
             statuses[status.job], specs[status.job] = status, recompiled(found, replace(definition_of(found), reservation=""))
     arrays: dict[str, str] = {}
     anew: dict[str, JobSpec] = {}
@@ -142,7 +153,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
     for job in _in_order(specs, statuses):
         spec, status = specs[job], statuses[job]
         follows_new_id = job in redirected or any(one in anew and anew[one].job != one for one in _awaited(spec))
-        keeps_id = in_place and (parent is None or (parent == status.started_by and not has_keep(spec))) and not follows_new_id
+        keeps_id = in_place and (parent is None or not has_keep(spec)) and not follows_new_id
         anew[job] = _in_place(spec, status.seq) if keeps_id else _renamed(spec, arrays)
     stale = tuple(name for job, spec in anew.items() if spec.job == job and statuses[job].attempt for name in _checkpoints(spec))
     return Plan(
@@ -151,7 +162,7 @@ async def plan(detached: Detached, chosen: JobDefinition, vo: str, parent: str |
         live,
         len(specs) - failed,
         stale,
-        changing.remarks(),
+        (*changing.remarks(), *left),
     )
 
 
