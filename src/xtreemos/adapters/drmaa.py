@@ -68,7 +68,7 @@ def usage_of(job: Job) -> list[str]:
     """Return a job's resources under the names that programs look for."""
     told = {
         "submission_time": job.submitted_at, "start_time": job.started_at, "end_time": job.ended_at, "ru_wallclock": job.elapsed_s, "cpu": job.cpu_s,
-        "ru_utime": job.cpu_s, "ru_stime": 0.0, "ru_maxrss": job.memory_bytes >> 10, "maxvmem": job.memory_bytes, "exit_status": job.code or 0,
+        "ru_utime": job.user_s, "ru_stime": job.system_s, "ru_maxrss": job.memory_bytes >> 10, "maxvmem": job.memory_bytes, "exit_status": job.code or 0,
     }  # fmt: skip
     return [f"{name}={value or 0}" for name, value in told.items()]
 

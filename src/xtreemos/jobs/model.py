@@ -112,6 +112,10 @@ class Job:
     """Of a detached job, those that it has of `wall_s`, `nodes`, and `cpus`, `memory_bytes` and `gpus` on each node."""
     numbers: range = range(0)
     """The short numbers of a batch job's submission, one for each task. Other jobs have none."""
+    user_s: float | None = None
+    """The part of an ended job's `cpu_s` that was spent in user mode; None if that is unknown."""
+    system_s: float | None = None
+    """The same for the time in the kernel."""
 
     @property
     def name(self) -> str:
@@ -181,6 +185,8 @@ def job_of(row: Mapping[str, Any]) -> Job:
         ended_at=record.get("ended_at"),
         elapsed_s=row.get("elapsed_s") or 0.0,
         cpu_s=row.get("cpu_s") or 0.0,
+        user_s=record.get("user_s"),
+        system_s=record.get("system_s"),
         memory_bytes=row.get("memory_bytes") or 0,
         notes=notes,
         part=part,

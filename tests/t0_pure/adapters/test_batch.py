@@ -412,6 +412,15 @@ def test_what_clients_read_of_sacct():
         look("-o", "nosuch")
 
 
+def test_no_column_of_sacct_shows_the_figure_of_another():
+    row = {"job": ONE, "state": "ended", "cpu_s": 7.0, "notes": {"mem": "512", "nodes": "2"}}
+    jobs = [job_of(row | {"exit": {"code": 3, "user_s": 5.0, "system_s": 2.0}}), job_of(row | {"state": "running"})]
+    listing = slurm_looking.sacct(["-nP", "-o", "TotalCPU,UserCPU,SystemCPU,ReqMem,DerivedExitCode"], lambda: jobs, now_at=NOW)
+    assert listing.lines == ["00:00:07|00:00:05|00:00:02|1024M|", "00:00:07|||1024M|"]
+    assert "does not record DerivedExitCode" in listing.notes[0]
+    assert {"ru_utime=5.0", "ru_stime=2.0"} <= set(drmaa.usage_of(jobs[0]))
+
+
 def test_the_filters_of_listings_are_obeyed():
     noted = [
         replace(RUNNING, notes={"cpus": "4", "time": "7200", "mem": "512", "partition": "long"}),

@@ -121,10 +121,14 @@ def _priority(job: Job) -> int:
     return 0 if job.is_held else (1 << 31) + job.priority
 
 
+def _memory_mib(job: Job) -> int:
+    """Return the memory that a job asks for on all its nodes together."""
+    return figure(job, "mem") * figure(job, "nodes", 1)
+
+
 def _tres(job: Job) -> str:
-    nodes = figure(job, "nodes", 1)
-    memory = f",mem={figure(job, 'mem') * nodes}M" if figure(job, "mem") else ""
-    return f"cpu={figure(job, 'cpus', 1)}{memory},node={nodes}"
+    memory = f",mem={_memory_mib(job)}M" if _memory_mib(job) else ""
+    return f"cpu={figure(job, 'cpus', 1)}{memory},node={figure(job, 'nodes', 1)}"
 
 
 COLUMNS: dict[str, Column] = {
@@ -171,6 +175,9 @@ COLUMNS: dict[str, Column] = {
     "elapsed": Column("Elapsed", lambda job: clock(job.elapsed_s, padded=True)),
     "elapsedraw": Column("ElapsedRaw", lambda job: str(int(job.elapsed_s))),
     "totalcpu": Column("TotalCPU", lambda job: clock(job.cpu_s, padded=True)),
+    "usercpu": Column("UserCPU", lambda job: "" if job.user_s is None else clock(job.user_s, padded=True)),
+    "systemcpu": Column("SystemCPU", lambda job: "" if job.system_s is None else clock(job.system_s, padded=True)),
+    "reqmem": Column("ReqMem", lambda job: f"{_memory_mib(job)}M" if _memory_mib(job) else "0"),
     "cputime": Column("CPUTime", lambda job: clock(job.elapsed_s * figure(job, "cpus", 1), padded=True)),
     "cputimeraw": Column("CPUTimeRAW", lambda job: str(int(job.elapsed_s) * figure(job, "cpus", 1))),
     "maxrss": Column("MaxRSS", lambda job: f"{job.memory_bytes >> 10}K"),
@@ -178,7 +185,7 @@ COLUMNS: dict[str, Column] = {
 _SAME = {
     "jobarrayid": "jobid", "jobname": "name", "user": "username", "nnodes": "numnodes", "allocnodes": "numnodes", "ncpus": "numcpus",
     "alloccpus": "numcpus", "reqcpus": "numcpus", "submit": "submittime", "end": "endtime",
-    "derivedexitcode": "exitcode", "usercpu": "totalcpu", "reqmem": "minmemory", "ntasks": "numtasks", "reqnodes": "numnodes",
+    "ntasks": "numtasks", "reqnodes": "numnodes",
     "reqtres": "alloctres", "tres-alloc": "alloctres", "tres-per-node": "gres", "exit_code": "exitcode",
 }  # fmt: skip
 LETTERS = {
@@ -193,8 +200,8 @@ LETTERS = {
 }  # fmt: skip
 _SACCT_TITLES = (
     "JobID JobIDRaw JobName User State Reason NodeList Partition Account QOS Comment WCKey Reservation Cluster NNodes AllocNodes "
-    "ReqNodes NCPUS AllocCPUS ReqCPUS NTasks ReqMem AllocTRES ReqTRES Timelimit Submit Start End ExitCode DerivedExitCode Elapsed "
-    "ElapsedRaw TotalCPU UserCPU CPUTime CPUTimeRAW MaxRSS TimelimitRaw Priority"
+    "ReqNodes NCPUS AllocCPUS ReqCPUS NTasks ReqMem AllocTRES ReqTRES Timelimit Submit Start End ExitCode Elapsed "
+    "ElapsedRaw TotalCPU UserCPU SystemCPU CPUTime CPUTimeRAW MaxRSS TimelimitRaw Priority"
 )
 _UNRECORDED_TITLES = (
     "AdminComment AllocGRES AssocID AveCPU AveCPUFreq AveDiskRead AveDiskWrite AvePages AveRSS AveVMSize BlockID Constraints "
@@ -202,7 +209,7 @@ _UNRECORDED_TITLES = (
     "MaxDiskReadNode MaxDiskReadTask MaxDiskWrite MaxDiskWriteNode MaxDiskWriteTask MaxPages MaxPagesNode MaxPagesTask MaxRSSNode "
     "MaxRSSTask MaxVMSize MaxVMSizeNode MaxVMSizeTask McsLabel MinCPU MinCPUNode MinCPUTask Planned PlannedCPU PlannedCPURAW QOSRAW "
     "ReqCPUFreq ReqCPUFreqGov ReqCPUFreqMax ReqCPUFreqMin ReqGRES ReservationId Reserved Restarts ResvCPU ResvCPURAW StdErr StdIn "
-    "StdOut SubmitLine Suspended SystemComment SystemCPU TRESUsageInAve TRESUsageInMax TRESUsageInMaxNode TRESUsageInMaxTask "
+    "StdOut SubmitLine Suspended SystemComment DerivedExitCode TRESUsageInAve TRESUsageInMax TRESUsageInMaxNode TRESUsageInMaxTask "
     "TRESUsageInMin TRESUsageInMinNode TRESUsageInMinTask TRESUsageInTot TRESUsageOutAve TRESUsageOutMax TRESUsageOutMaxNode "
     "TRESUsageOutMaxTask TRESUsageOutMin TRESUsageOutMinNode TRESUsageOutMinTask TRESUsageOutTot UID WCKeyID WorkDir "
     "ACCRUE_TIME ALLOC_SID BATCH_FLAG BOARDS_PER_NODE BURST_BUFFER BURST_BUFFER_STATE CLUSTER_FEATURE COMMAND CONTIGUOUS CORES "
@@ -302,7 +309,7 @@ def sacct_rows(jobs: Iterable[Job], form: str, unit: str) -> tuple[list[int], li
         if name not in COLUMNS and name in UNRECORDED:
             return ""
         if unit and name in ("maxrss", "reqmem"):
-            return size_text(job.memory_bytes >> 10 if name == "maxrss" else figure(job, "mem") << 10, unit)
+            return size_text(job.memory_bytes >> 10 if name == "maxrss" else _memory_mib(job) << 10, unit)
         return _limit(job, padded=True) if name == "timelimit" else one.text(job)
 
     widths = [
