@@ -225,11 +225,11 @@ def test_a_job_of_a_batch_job_has_its_own_limits_and_outlives_its_submitter(batc
 cat > driver.sh <<'E'
 #!/bin/bash -l
 #SBATCH -c 1 --mem 100M -t 1 -o driver.out
-sbatch -W --mem 500M -t 5:00:00 -o step.out --wrap 'python3 -c "x = bytearray(200 << 20); print(len(x) >> 20)"'
+sbatch -W -d afterok:$1 --mem 500M -t 5:00:00 -o step.out --wrap 'python3 -c "x = bytearray(200 << 20); print(len(x) >> 20)"'
 sacct -n -X -P -o State,Timelimit --name wrap
 sbatch --parsable -d afterany:$SLURM_JOB_ID -o next.out --wrap 'echo next' > next.tmp && mv next.tmp next && sleep 60
 E
-id=$(sbatch --parsable --export=NONE driver.sh)
+id=$(sbatch --parsable --export=NONE driver.sh $(sbatch --parsable -J first -a 3 -o /dev/null --wrap true)_3)
 until [ -e next ] || [ -z "$(squeue -h -j $id)" ]; do sleep 0.5; done
 squeue -h -j $(cat next) -o %r
 scancel $id; xos wait $(cat next); cat step.out next.out; grep COMPLETED driver.out || cat driver.out""",

@@ -116,7 +116,11 @@ def _job_name(text: str, same_tasks: str | None, grid: Grid) -> str:
     name = str(array) if array in SHORT_NUMBERS else name_of_number(array)  # the agent looks a short number up
     if task is None and same_tasks is None:
         return name
+    if same_tasks is None and array in SHORT_NUMBERS:  # the agent also finds the tasks that the caller cannot list
+        return f"{array}_{int(task or 0)}"
     members = [job for job in grid.jobs() if job.array_number == array]
+    if not members and (why := grid.hidden()):
+        raise UsageError(f"the tasks of {text} are not known here: {why}", "use afterok on the whole array")
     if same_tasks is not None:
         own = [index for one in ranges(same_tasks) for index in one] if same_tasks else [-1]
         if task is not None or own != _task_numbers(members)[: len(own)]:

@@ -226,9 +226,16 @@ def test_short_and_long_numbers_name_jobs_arrays_and_tasks():
     grid = words.Grid(jobs=lambda: jobs)
     assert words.awaited(["afterok:1003.grid:1000_3", "aftercorr:1000"], "1-5:2", grid) == [
         "1003:ok",
-        f"{TASKS[1]}:ok",
+        "1000_3:ok",
         "1000:each",
     ]
+
+
+def test_a_dependency_names_a_task_that_the_caller_cannot_list():
+    grid = words.Grid(hidden=lambda: "a job sees only itself")
+    assert words.awaited(["afterok:1000_3:1000[5].grid"], "", grid) == ["1000_3:ok", "1000_5:ok"]
+    with pytest.raises(UsageError, match="not known here: a job sees only itself"):
+        words.awaited(["aftercorr:1000"], "1-5:2", grid)
 
 
 def test_a_number_follows_a_restart_but_no_forgery():
