@@ -421,6 +421,13 @@ def test_no_column_of_sacct_shows_the_figure_of_another():
     assert {"ru_utime=5.0", "ru_stime=2.0"} <= set(drmaa.usage_of(jobs[0]))
 
 
+def test_sacct_shows_whole_times_and_marks_what_it_cuts():
+    job = replace(FAILED, submitted_at=NOW, started_at=NOW, ended_at=NOW)
+    titles, _, row = slurm_looking.sacct(["-o", "Submit,Start,End,State%4,State%6,JobID%3"], lambda: [job], now_at=NOW).lines
+    assert titles.split()[3:] == ["Stat", "State", "Job"]
+    assert row.split() == [*[tables.moment(NOW)] * 3, "FAI+", "FAILED", f"{NUMBERS}_3"]
+
+
 def test_the_filters_of_listings_are_obeyed():
     noted = [
         replace(RUNNING, notes={"cpus": "4", "time": "7200", "mem": "512", "partition": "long"}),

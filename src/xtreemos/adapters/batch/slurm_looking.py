@@ -309,7 +309,7 @@ def sacct(
         lines = [delimiter.join(row) + delimiter * (style[-1].option.key == "--parsable") for row in rows[first:]]
     else:
         rows.insert(1, ["-" * abs(width) for width in widths])
-        lines = [tables.aligned(widths, row) for row in rows[2 * first :]]
+        lines = [tables.aligned(widths, row, "+" if at else "") for at, row in enumerate(rows)][2 * first :]
     return Listing(lines, chosen.notes(), covers=_covered(chosen, look, states))
 
 

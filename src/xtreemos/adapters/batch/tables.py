@@ -229,6 +229,7 @@ SQUEUE_START = "%.20i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R"
 SACCT = "JobID%-20,JobName%10,Partition%10,Account%10,AllocCPUS%10,State%10,ExitCode%8"
 SACCT_BRIEF = "JobID%-20,State%10,ExitCode%8"
 SACCT_LONG = f"{SACCT},NNodes%8,ReqMem%10,MaxRSS%10,Elapsed%10,TotalCPU%10,Timelimit%10,Start%19,End%19,NodeList%15"
+_SACCT_WIDTHS = dict.fromkeys(("submit", "start", "end"), "19")
 WIDTH_MAX = 4096
 
 
@@ -287,10 +288,10 @@ def line(lead: str, fields: Sequence[Field], cells: Iterable[str]) -> str:
     return lead + "".join(_cut(text, one.width, right=one.right) + one.suffix for one, text in zip(fields, cells, strict=True))
 
 
-def _cut(text: str, width: int, *, right: bool) -> str:
+def _cut(text: str, width: int, *, right: bool, mark: str = "") -> str:
     """Fill a column. Numbers of jobs are longer here than the usual width: what is digits is never cut."""
-    if width and not re.fullmatch(r"\d+(_\d+)?", text):
-        text = text[:width]
+    if 0 < width < len(text) and not re.fullmatch(r"\d+(_\d+)?", text):
+        text = text[: width - len(mark)] + mark
     return text.rjust(width) if right else text.ljust(width)
 
 
@@ -313,15 +314,16 @@ def sacct_rows(jobs: Iterable[Job], form: str, unit: str) -> tuple[list[int], li
         return _limit(job, padded=True) if name == "timelimit" else one.text(job)
 
     widths = [
-        number(text.removeprefix("-") or "12", "a width", most=WIDTH_MAX) * (-1 if "-" in text else 1) for _, _, text in asked
+        number(text.removeprefix("-") or _SACCT_WIDTHS.get(name, "12"), "a width", most=WIDTH_MAX) * (-1 if "-" in text else 1)
+        for name, _, text in asked
     ]
     titles = [SACCT_TITLES.get(name, one.title) for name, one, _ in asked]
     return widths, [titles, *([cell(name, one, job) for name, one, _ in asked] for job in jobs)]
 
 
-def aligned(widths: Sequence[int], row: Sequence[str]) -> str:
-    """Return a row of `sacct` in columns."""
-    return line("", [Field("", abs(width), width > 0, " ") for width in widths], row)
+def aligned(widths: Sequence[int], row: Sequence[str], mark: str = "") -> str:
+    """Return a row of `sacct` in columns. A cell that is cut ends in `mark`."""
+    return "".join(_cut(text, abs(width), right=width > 0, mark=mark) + " " for width, text in zip(widths, row, strict=True))
 
 
 def sort_key(text: str) -> list[tuple[int, str]]:
