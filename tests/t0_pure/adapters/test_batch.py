@@ -350,6 +350,8 @@ def test_a_user_filter_takes_the_own_names_and_warns_of_others(command):
         (f"node n2 {UNHEALTHY} since its start time; see `xos nodes`", "ReqNodeNotAvail"),
         (f"{WIDE} (n1, n2: it {UNHEALTHY})", "ReqNodeNotAvail"),
         (f"{WIDE} (n1: it {UNHEALTHY}; n2, n3: it has no free job slot)", "Resources"),
+        ("refused by n3: it cannot restore the checkpoint", "ReqNodeNotAvail"),
+        ("refused by n3: it has no free job slot", "Resources"),
         ("for job jaaaaaaaaaaaa", "Dependency"),
         ("the cap of alice is 4 cores at once, and is used up", "AssocGrpCpuLimit"),
         ("the cap of staff is 1 GPU at once, and is used up", "AssocGrpGRES"),

@@ -219,3 +219,10 @@ def test_a_job_that_its_dependency_has_cancelled_has_that_reason():
     reasons = "killed before it started, since job x did not end well", "killed before it started"
     jobs = [Job(B, State.CANCELLED, ONE.label, reason=one) for one in reasons]
     assert list(map(tables.reason, jobs)) == ["DependencyNeverSatisfied", "None"]
+
+
+def test_scancel_says_that_a_job_on_a_silent_node_ends_later(monkeypatch, capfd):
+    view, cancelled = client.View({B: Job(B, State.AWAY, ONE.label, node="n3")}, {}, None), []
+    monkeypatch.setattr(commands, "Jobs", lambda _vo: SimpleNamespace(view=lambda *_, **__: view, cancel=cancelled.extend))
+    assert (commands.main(["scancel", str(ONE.number)]), cancelled) == (0, [B])
+    assert "does not answer; the cancellation is recorded" in capfd.readouterr().err

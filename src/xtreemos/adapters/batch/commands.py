@@ -279,9 +279,10 @@ def _cancel(call: Call, plan: Cancellation, failure: int) -> int:
     if call.outage and (plan.errors or not plan.jobs or not {tables.job_id(job) for job in plan.jobs} <= set(call.words)):
         hint = f"{len(plan.jobs)} running jobs were signalled; repeat the command later for any others"
         raise Unreachable("the job manager does not answer", hint)
-    away = [
-        f"node {job.node} of job {tables.job_id(job)} does not answer; see `xos ps`" for job in plan.jobs if job.state is State.AWAY
-    ]
+    then = (
+        "see `xos ps`" if plan.signal is not None else "the cancellation is recorded, and takes effect when the node answers again"
+    )
+    away = [f"node {job.node} of job {tables.job_id(job)} does not answer; {then}" for job in plan.jobs if job.state is State.AWAY]
     if not plan.quiet:
         call.say(*plan.notes, *away, *plan.errors)
     if is_partial := plan.selects != "ids" and bool(call.why_hidden()):

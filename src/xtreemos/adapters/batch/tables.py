@@ -52,6 +52,7 @@ _WAITS = {
     "--at-once": "JobArrayTaskLimit",
     "no node that matches takes jobs now|is not here": "ReqNodeNotAvail",
     rf"no node matches|^waiting: node \S+ {_TOO_SMALL}|can take it now \((?:[^;:()]*: it {_TOO_SMALL};?)+\)": "BadConstraints",
+    "^waiting: refused by (?!site |.*(?:has booked|no free job slot))": "ReqNodeNotAvail",
 }
 """Patterns of the manager's reasons, with Slurm's word for each."""
 _LIMITS = {"time": "wall_s", "cpus": "cpus", "mem": "memory_bytes", "gpus": "gpus", "nodes": "nodes"}
