@@ -177,3 +177,12 @@ def test_a_session_names_mail_as_ignored_and_runs_the_script(grid, ssh):
     done = grid.sh(ssh("sbatch -W --mail-type=END -o /dev/null --wrap true && squeue -u bob@demo"), user="bob")
     assert done.returncode == 0, done.stderr
     assert b"ignored: --mail-type (a job or an ssh session" in done.stderr
+
+
+def test_a_session_repeats_its_own_job_in_place_and_refuses_that_of_a_log_in(grid, ssh):
+    submit = "sbatch --parsable -W -a 1-2 -o /dev/null --wrap '[ $SLURM_ARRAY_TASK_ID = 1 -o -e ~/t5-mended ]'"
+    other = grid.out(f"xos batch {submit} || true").strip()
+    done = grid.sh(ssh(f"xos sub --again {other}"))
+    assert (done.returncode != 0, done.stdout, b"xos login" in done.stderr) == (True, b"", True)
+    grid.out(ssh(f"own=$({submit}); touch ~/t5-mended; xos sub --again $own && xos wait $own"))
+    grid.out(f"xos sub --again {other} && xos wait {other} && rm ~/t5-mended")
