@@ -41,10 +41,12 @@ def needed_imports(node: ast.AST) -> Iterator[str]:
 
 def test_every_import_works_in_a_job_also_inside_functions(tmp_path):
     lines = [f"import sys; sys.path.insert(0, {str(tmp_path)!r})"]
-    for name in CLIENT:
-        for statement in needed_imports(ast.parse((tmp_path / "xtreemos" / name).read_text())):
-            if statement.split()[1].partition(".")[0] != OF_THE_USER.get(name):
-                lines.append(f"try: exec({statement!r}, {{}})\nexcept ImportError as error: print({name!r}, error)")
+    lines += [
+        f"try: exec({statement!r}, {{}})\nexcept ImportError as error: print({name!r}, error)"
+        for name in CLIENT
+        for statement in needed_imports(ast.parse((tmp_path / "xtreemos" / name).read_text()))
+        if statement.split()[1].partition(".")[0] != OF_THE_USER.get(name)
+    ]
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-B", "-"], input="\n".join(lines), capture_output=True, text=True, check=False
     )
