@@ -77,7 +77,7 @@ def test_arrays_batch_scripts_and_python_functions_run(me):
 def test_a_batch_script_lies_in_the_nodes_private_folder(me):
     me.out("printf '#!/bin/sh\\necho $0; command -v sbatch' >where; $(xos batch path)/sbatch --wait -o place where")
     assert me.out("cat place").startswith(status(me)["folder"])
-    assert me.out("cat place").endswith("/batch/login/sbatch\n")
+    assert me.out("cat place").endswith("/batch/slurm/sbatch\n")
 
 
 def test_the_input_of_a_shell_reaches_it_unchanged(me):
