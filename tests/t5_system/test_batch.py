@@ -142,7 +142,7 @@ def test_scancel_obeys_its_filters_and_signals_only_steps(batch):
 other=$(xos sub --begin 1h -- true)
 for p in long debug; do sbatch -Q --parsable -J filtered -p $p --begin now+1hour --wrap true; done > ids
 scancel -u $USER -p debug; squeue -h -n filtered -o '%P %r'; scancel -n filtered; xos ps | grep -c $other; xos kill $other
-echo 'trap "echo step; exit 0" USR1; : > ready; while :; do sleep 0.05; done' > waits
+echo 'exec 2>/dev/null; trap "echo step; exit 0" USR1; : > ready; while :; do sleep 0.05; done' > waits
 id=$(sbatch --parsable -o out --wrap 'srun sh waits; echo script')
 until [ -e ready ] && [ "$(squeue -h -j $id -o %t)" = R ]; do sleep 0.1; done
 scancel -s USR1 $id; while [ -n "$(squeue -h -j $id)" ]; do sleep 0.1; done; cat out
