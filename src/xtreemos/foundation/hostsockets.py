@@ -167,9 +167,9 @@ def overlays_of(pid: int) -> list[str]:
     return [row.place for row in rows if row.options.startswith("ro,") and any(_is_in(row.place, one) for one in SYSTEM)]
 
 
-def drop_caches(pid: int) -> None:
-    """Call `drop_cache` for each overlay in the sandbox of a process."""
-    for place in overlays_of(pid):
+def drop_caches(pid: int, places: Iterable[str] | None = None) -> None:
+    """Call `drop_cache` for each overlay in the sandbox of a process. Known `places` save the reading of its mounts."""
+    for place in overlays_of(pid) if places is None else places:
         drop_cache(pid, place)
 
 

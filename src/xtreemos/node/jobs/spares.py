@@ -87,6 +87,8 @@ class Spare:
     cpu_s: float = 0.0
     made_s: float = dataclasses.field(default_factory=time.monotonic)
     call: rpc.ClientCall | None = None
+    overlays: tuple[int, list[str]] | None = None
+    """The process id of its init, and the places of its overlays."""
     is_ready: bool = False
     has_job: bool = False
     vacated: asyncio.Event | None = None
@@ -178,8 +180,11 @@ class Spares:
     async def _forget_files(self, spare: Spare) -> None:
         """Empty the caches of its overlays. Nothing fills them while it waits, so its next job sees the owner's current files."""
         try:
-            if spare.kind.sandbox.system.empty:
-                await in_mount_thread(hostsockets.drop_caches, read_pid(self.folder / spare.name))
+            if spare.overlays is None and spare.kind.sandbox.system.empty:
+                pid = read_pid(self.folder / spare.name)
+                spare.overlays = pid, hostsockets.overlays_of(pid)
+            if spare.overlays is not None:
+                await in_mount_thread(hostsockets.drop_caches, *spare.overlays)
         except OSError as error:
             log.info("%s of %s: %s", spare.name, spare.kind.user, error)
             self.discard(lambda one: one is spare)
