@@ -53,7 +53,7 @@ def page(console, browser):
 
 def open_job(page, job):
     page.goto("/")
-    page.locator(f"#row-{job} a").click()
+    page.locator(f'a[href$="/{job}"]').first.click()
     page.wait_for_url(f"**/{job}")
 
 

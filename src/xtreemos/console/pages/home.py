@@ -43,8 +43,8 @@ async def _home(_request: web.Request, session: Session) -> View:
     )
     shown = jobrows.without_repeats(urgent)[:FAILURES_SHOWN]
     failed = [(row, row.word, row.remark + f" · {count} times" * (count > 1)) for row, count in shown]
-    above = {row.outcome for row, _count in shown}
-    recent = [one for one in jobrows.without_repeats(jobs.rows[:GROUPED_MAX]) if one[0].outcome not in above][:RECENT_ROWS]
+    others = itertools.islice((row for row in jobs.rows if not row.needs_attention), GROUPED_MAX)
+    recent = jobrows.without_repeats(others)[:RECENT_ROWS]
     return View(
         "home.html",
         jobs=jobs,
