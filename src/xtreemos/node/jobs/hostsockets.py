@@ -143,13 +143,11 @@ class HostSockets(Component, JobHook):
         self._jobs = jobs
         overlaps = any(map(paths.run.resolve().is_relative_to, SYSTEM))  # the kernel refuses a layer inside another
         self._empty = Path("/run/xtreemos-empty") if overlaps else paths.run / "empty"
+        self._empty.mkdir(parents=True, exist_ok=True)  # without it, the first survey would find no overlays
         self._survey = survey_of(paths, str(self._empty))
         self._findings: Mapping[str, Finding] = {}
         self._silent: list[str] = []
         self._drops: dict[str, asyncio.Task[None]] = {}
-
-    async def startup(self) -> None:
-        self._empty.mkdir(parents=True, exist_ok=True)
 
     async def prepare(self, start: Start) -> None:
         await self._look()
