@@ -287,9 +287,10 @@ class JobsApi:
         limit_s = self._core.away.policy.lost_after_s(self.own_job) if self.own_job else WAIT_S_MAX
         return OutageWait(self._detached.is_outage_local, warn, limit_s)
 
-    async def submit_specs(self, specs: Sequence[JobSpec], wait: OutageWait) -> Submitted:
+    async def submit_specs(self, specs: Sequence[JobSpec], wait: OutageWait | None = None) -> Submitted:
         """Submit finished specifications. A job may depend on earlier ones of the same call."""
-        return Submitted(*await again.submit_all(lambda spec: wait.retry(lambda: self._detached.submit(spec)), specs))
+        submit = self._detached.submit
+        return Submitted(*await again.submit_all((lambda spec: wait.retry(lambda: submit(spec))) if wait else submit, specs))
 
     async def flow(self, key: str, *, patient: bool = False, may_start_anew: bool = False) -> Sequence[JobStatus]:
         """Return the latest job of each task of a flow. With `patient`, wait for a manager if there is none.

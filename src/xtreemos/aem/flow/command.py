@@ -14,7 +14,7 @@ import hashlib
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -66,7 +66,7 @@ class FlowCommand:
         self._api, self._call, self._document = api, call, document
         self._source: disk.Source = os if document is None else confined.Volumes(api.user, api.vo)
         self._name = self._key = ""
-        self._wait = api.outage_wait(call.warn)
+        self._wait = api.outage_wait(call.warn) if hasattr(api, "outage_wait") else None  # an agent of release 0.4 has none
         self._caller = call.hello
         self._as_read = self._flow = file.Flow((), ())
         self._copy: FlowCopy | None = None
@@ -80,6 +80,9 @@ class FlowCommand:
     def key(self) -> str:
         """The flow's name at the manager, after `run`."""
         return self._key
+
+    async def _patiently(self, step: Callable[[], Awaitable[_T]]) -> _T:
+        return await (self._wait.retry(step) if self._wait else step())
 
     def _read(self, path: bytes) -> file.Flow:
         return file.read(documents.read(path, self._name) if self._document is None else self._document, self._name)
@@ -127,7 +130,7 @@ class FlowCommand:
         # Before the files: the outputs of an ended job then exist.
         once = chosen.show or chosen.svg or chosen.json
         look = functools.partial(self._api.flow, self._key, may_start_anew=chosen.all)
-        rows = await (look() if once else self._wait.retry(look))
+        rows = await (look() if once else self._patiently(look))
         tasks = plan.by_step(self._as_read, rows)
         if self._copy:
             await self._copy.prepare(rows, submits=not (once or chosen.watch))
@@ -258,7 +261,7 @@ class FlowCommand:
                 f"wait: xos flow --watch {self._name}, or end it with --stop",
             )
         with self._blaming(step):
-            await self._wait.retry(lambda: self._api.check(spec))
+            await self._patiently(lambda: self._api.check(spec))
 
     async def _submit(self, seen: survey.Survey, planned: plan.Plan, tasks: plan.Tasks, due: dict[str, list[int]]) -> None:
         """Submit the tasks that are due. If this is cut short, the next command submits the rest."""
@@ -281,7 +284,7 @@ class FlowCommand:
             with self._blaming(step):
                 argv = await asyncio.to_thread(seen.argv[step.name])
                 chosen = dataclasses.replace(step.chosen, argv=argv)
-                spec = await self._wait.retry(functools.partial(self._api.job_of, chosen, self._caller_of(step)))
+                spec = await self._patiently(functools.partial(self._api.job_of, chosen, self._caller_of(step)))
                 if self._api.copier:
                     self._api.copier.check_folder(spec, self._caller)
                 if line := self._api.secrets_warning(spec, self._caller):
@@ -313,8 +316,9 @@ class FlowCommand:
         if groups and self._copy:
             await self._copy.note_job(groups[0][0].job)
         for group in groups:
-            if errors := (await self._api.submit_specs(group, self._wait)).errors:
-                raise errors[0]
+            submitted = await (self._api.submit_specs(group, self._wait) if self._wait else self._api.submit_specs(group))
+            if submitted.errors:
+                raise submitted.errors[0]
 
     async def _stop(self) -> int:
         """End the latest first: else a step that needs another only to end would start."""
