@@ -57,7 +57,7 @@ class Node:
 
     def run(self, user: str) -> dict[str, str]:
         """Begin a program; return where its /tmp and /var/tmp are."""
-        self.live[user] = SimpleNamespace(user=user, vo="demo", exit=None)
+        self.live[user] = SimpleNamespace(job=user, part=None, user=user, vo="demo", exit=None)
         found = asyncio.run(self.scratch.binds(self.accounts.uid_for(user, "demo")))
         return {bind.target: bind.source for bind in found}
 

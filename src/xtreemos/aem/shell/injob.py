@@ -141,7 +141,7 @@ class JobDesk(Desk):
         self._retry, self._node = parent.spec.retry, parent.node
         self._lost_after_s = parent.spec.lost_after_s
         self._has_told_refusal = False
-        self._spreads = parent.spec.spreads
+        self._spreads = parent.spec.spreads and hasattr(rules.Far, "folder_ids")  # an agent of release 0.4 has its own `rules`
         self._shared: dict[str, str] | None = None
         folder, self._sandbox = JobFolder(Path(parent.shell)), SandboxFiles(f"/proc/{pid}/root")
         learning = Learning(folder, core.user, core.vo, survey, settings, own=folder.path, spreads=parent.spec.spreads)
@@ -198,7 +198,7 @@ class JobDesk(Desk):
     def _options(self, far: rules.Far, command: rules.Command, hello: Hello) -> JobDefinition:
         """Hand the job's `--retry` down, unless the program's output is redirected: a second attempt would repeat a part of that data."""
         chosen = super()._options(far, command, hello)
-        if far.folder_ids:
+        if self._spreads and far.folder_ids:
             paths, ids = zip(*far.folder_ids, strict=True)
             chosen = dataclasses.replace(
                 chosen, cwd=command.cwd, folders=(*chosen.folders, *paths), folder_ids=(*chosen.folder_ids, *ids)

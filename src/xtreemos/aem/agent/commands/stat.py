@@ -13,7 +13,7 @@ from xtreemos.aem import options, verdict
 from xtreemos.aem.agent.commands.listings import size_text, with_parts
 from xtreemos.aem.agent.runs.control.details import why_there
 from xtreemos.aem.manager.model import NoManager
-from xtreemos.aem.status import JobLimits, JobStatus
+from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Point, Trail
 from xtreemos.foundation.clocks import moment, span
 
@@ -132,7 +132,9 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
 
 def _against_request(status: JobStatus, took_s: float, trail: Trail) -> list[str]:
     """Return the line that compares a job's use with its limits, if it has any."""
-    limits, shares = status.limits or JobLimits(), []
+    if (limits := status.limits) is None:
+        return []
+    shares = []
     if limits.wall_s:
         shares.append(f"{span(limits.wall_s)} ({max(0.0, took_s - status.paused_s) / limits.wall_s:.0%} used)")
     if cores := (limits.cpus or 0) * limits.nodes:
