@@ -13,10 +13,8 @@ from typing import Any
 from instruments.jobfaults.history import Event, Submission
 from instruments.jobfaults.kinds import STDOUT, Order, Place
 from instruments.jobfaults.testbed import Testbed, machine_of, one_line
-from xtreemos.names import name_of_number
 
 RETRY_S = 3.0
-ID_CHARS = 13  # the number of a batch job omits the trailing zeros of its id, which are written as `a`
 _ID = re.compile(r"\bj[a-z2-7]{12}\b|^\d+$", re.MULTILINE)
 
 
@@ -83,10 +81,18 @@ class Stream:
             return replace(submission, ended_s=self._testbed.now_s(), reason=reason)
         if kind.is_foreground:
             return replace(submission, ended_s=self._testbed.now_s(), has_succeeded=True, results={STDOUT: output})
-        ids = tuple(name_of_number(int(word)).ljust(ID_CHARS, "a") if word.isdigit() else word for word in _ID.findall(output))
+        ids = tuple(self._id_of(order, word) if word.isdigit() else word for word in _ID.findall(output))
         if not ids:
             raise RuntimeError(f"{order.name} {kind.name} printed no job: {output!r}, {reason}")
         return replace(submission, ids=ids)
+
+    def _id_of(self, order: Order, number: str) -> str:
+        """Look a batch job's number up. If the grid never answers, the number stands for the job, which then counts as hung."""
+        while not self._given_up.is_set():
+            if rows := json.loads(self._type(order, f"cd /; xos ps --json {number}").stdout or "[]"):
+                return str(rows[0]["job"])
+            self._given_up.wait(RETRY_S)
+        return number
 
     def _wait(self, submission: Submission) -> Submission:
         """Repeat `xos wait` until it reports how the jobs ended. Its own failure, as in an outage, is no verdict on them."""
