@@ -25,7 +25,6 @@ from xtreemos.aem.definition.wrappers import (
     SHORT_NUMBER,
     STREAMS_VARIABLE,
     TASK,
-    for_personal_grid,
 )
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
@@ -188,8 +187,7 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
     files += _outputs(wanted)
     if wanted.kind in BATCH_SYSTEMS:
         files = prologue.until_logs_open(wanted.kind) + _log_folders(wanted) + files + prologue.LOGS_OPEN
-    setup = for_personal_grid(wanted.setup) if is_personal else wanted.setup
-    text = f"{{\n{''.join(lines)}{files}{setup}\nexec {program}\n}}\n"
+    text = f"{{\n{''.join(lines)}{files}{wanted.setup}\nexec {program}\n}}\n"
     if "\0" in text:
         raise UsageError("the job's script, arguments or variables contain a NUL byte", "submit a text file")
     return text

@@ -257,3 +257,9 @@ def test_the_account_commands_list_nothing_and_change_nothing(capsys):
 def test_options_of_later_slurm_versions_are_known_and_spoil_no_abbreviation():
     chosen = slurm.SBATCH.parse(["--oom-kill-step=1", "--segment", "2", "--res=night", "s.sh"])
     assert (chosen.get("--reservation"), chosen.words) == ("night", ["s.sh"])
+
+
+def test_a_job_fails_if_it_cannot_have_its_own_tmpdir(run, tmp_path):
+    (tmp_path / "tmp").rmdir()
+    code, lines = run("#!/bin/sh\necho ran")
+    assert (code, [line.partition(":")[0] for line in lines]) == (1, ["mktemp"])

@@ -63,7 +63,7 @@ SIGNAL_VARIABLE: Final = "XOS_BATCH_SIGNAL"
 SIGNAL_AFTER_S_MIN: Final = 10
 """A program gets this long to install its handler, if the time limit is shorter than the notice that --signal asks for."""
 OWN_TMP: Final = f"""\
-_tmp=$(command -p mktemp -d "/tmp/{TMP_PREFIX}$XOS_JOB.XXXXXX") || _tmp=/tmp
+_tmp=$(command -p mktemp -d "/tmp/{TMP_PREFIX}$XOS_JOB.XXXXXX") || exit
 export TMPDIR="${{TMPDIR:-$_tmp}}"
 """
 """Checkpoints include /tmp. The node removes the folder (`privatetmp`), since a job that is killed cannot. A TMPDIR that is set

@@ -63,9 +63,3 @@ mkdir -m 700 "$_dir" || exit
 """The job's /dev/shm goes with the job, also when it migrates. Tasks of an array may share one, so each removes what ended tasks have left."""
 PERSONAL_FOLDER = FOLDER.replace("/dev/shm", '"${XOS_PERSONAL_JOB:-/dev/shm}"')  # noqa: S108
 """The same for a personal grid, whose /dev/shm all accounts share. Nodes of release 0.4 recognise only `FOLDER`."""
-
-
-def for_personal_grid(setup: str) -> str:
-    """Add our `sbatch` to the PATH of Slurm's `prologue.commands`: without a sandbox, the machine's own would reach its cluster."""
-    usual = "$_f/batch/slurm:$_f/batch/bin"
-    return setup.replace(usual, usual + "${XOS_PERSONAL_JOB:+:$_f/batch/login}")

@@ -93,5 +93,5 @@ def test_only_a_personal_grid_gets_its_own_form_of_a_batch_script():
     wanted = slurm.sbatch(["s"], "#!/bin/bash\n", "/", {}).wanted
     usual, personal = script(wanted), script(wanted, is_personal=True)
     assert "PERSONAL" not in usual
-    assert "/batch/login" in personal
+    assert "XOS_PERSONAL_JOB" in personal
     assert judged(personal) == "/bin/bash"
