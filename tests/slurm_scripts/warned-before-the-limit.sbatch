@@ -1,5 +1,6 @@
 #!/bin/bash
-#SBATCH --time=3 --signal=B:USR1@160
+#SBATCH --time=3 --signal=B:USR1@160 --error=/dev/null
+# Slurm sends SIGCONT after the signal, and logs an error if the script has ended by then.
 trap 'echo "state saved"; kill $!; exit 0' USR1
 sleep 170 &
 wait

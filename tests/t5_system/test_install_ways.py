@@ -22,7 +22,8 @@ AARCH64 = 183  # e_machine of an ELF file
 JOBS = """echo abc | xos run -- tr a-c A-C
 script -qec "xos run -- sh -c 'test -t 0 && echo terminal'" /dev/null
 job=$(xos sub -- sh -c 'echo detached > file'); xos wait $job; cat file
-for i in 1 2 3; do xos run -- echo again; done"""
+for i in 1 2 3; do xos run -- echo again; done
+xos batch sbatch -W -o outer --wrap 'sbatch -W -o inner --wrap "srun echo chained"' >&2; cat inner"""
 
 
 def run(*words, **how) -> str:
@@ -64,7 +65,7 @@ def check_jobs_run(place: Path, **how) -> None:
         stack.callback(run, xos, "lab", "down", "--name", NAME)
         run(xos, "lab", "up", "--nodes", "1", "--name", NAME, **how)
         said = run(xos, "lab", "exec", "--name", NAME, "n1", "--user", "alice", "--", "bash", "-ec", JOBS)
-    assert said.split() == ["ABC", "terminal", "detached", "again", "again", "again"]
+    assert said.split() == ["ABC", "terminal", "detached", "again", "again", "again", "chained"]
 
 
 @pytest.mark.soak(case="install-crun")
