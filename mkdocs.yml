@@ -26,7 +26,7 @@ nav:
   - Guides:
       - Jobs:
           - Running programs: use/programs.md
-          - Slurm, PBS and Grid Engine scripts: use/clusters.md
+          - Slurm, PBS and Grid Engine scripts: use/batch-scripts.md
           - Workflows and unattended jobs: use/flows.md
           - Parallel jobs and services: use/network.md
           - Migration and checkpoints: use/moving.md
@@ -81,8 +81,8 @@ nav:
           - Owners of machines: run/owners.md
           - Existing data and accounts: run/folders.md
           - A node without root: run/without-root.md
-          - A cluster as one machine: run/cluster.md
-          - A Slurm cluster as a node: run/slurm.md
+          - A cluster as one machine: run/one-machine.md
+          - A Slurm cluster as a node: run/lend-slurm.md
       - Administer a VO:
           - Administrators of a VO: run/vo.md
           - Ways of logging in: run/login.md

@@ -13,7 +13,7 @@ import pytest
 from kits.grid import NOTE, own_lab, until
 
 ROOT = Path(__file__).parents[2]
-PAGE = "docs/run/cluster.md"
+PAGE = "docs/run/one-machine.md"
 SSH = "xos ssh-config >~/hall.conf; ssh -F ~/hall.conf hall-c"
 LOOP = "sh -c 'began=$(date +%s); while :; do echo $began $(hostname); sleep 0.2; done'"
 COUNT_ROUTES = """while sleep 0.2; do

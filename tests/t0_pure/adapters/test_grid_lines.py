@@ -115,7 +115,7 @@ def test_xos_sub_says_that_it_does_not_read_the_line():
 
 
 def test_the_manual_lists_the_options_of_the_line(request):
-    page = (request.config.rootpath / "docs/use/clusters.md").read_text()
+    page = (request.config.rootpath / "docs/use/batch-scripts.md").read_text()
     listed = re.findall(r"`(--[a-z-]+)`", re.search(r"The line takes (.*?)\. ", page)[1])
     assert sorted(listed) == sorted(one.shown for one in table.OPTIONS if one.in_scripts == "yes")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kits.slurm_scripts import SCRIPTS
 
-PAGE = Path(__file__).parents[3] / "docs/use/clusters.md"
+PAGE = Path(__file__).parents[3] / "docs/use/batch-scripts.md"
 
 
 def test_the_manual_lists_exactly_the_exceptions_of_the_scripts():
