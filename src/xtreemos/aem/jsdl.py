@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import unquote, urlsplit
 from xml.etree.ElementTree import Element, TreeBuilder
@@ -279,15 +279,16 @@ _CURL = """_curl() { _u=$1; shift; printf 'url = "%s"\\n' "$_u" | curl -qfsS -g 
 """The URL may hold a password, so it is in no command line: printf is the shell's own."""
 
 
-def script(job: Described) -> str:
+def script(job: Described, launcher: Sequence[str] = ()) -> str:
     """Write what `sh` runs for a job with files: stage in, the program with its streams, stage out, delete.
 
     Its exit code is the program's, or 74 if that is 0 and a file could not be staged. It is one compound command, read whole before it begins.
+    `launcher` is a command that takes the program as its arguments.
     """
     streams = f"<{_path(job.stdin or '/dev/null')}" + (f" >{_path(job.stdout)}" if job.stdout else "")
     if job.stderr:
         streams += " 2>&1" if job.stderr == job.stdout else f" 2>{_path(job.stderr)}"
-    run = f"exec {shlex.join(job.argv or ['true'])} {streams}"
+    run = f"exec {shlex.join([*launcher, *(job.argv or ['true'])])} {streams}"
     if not job.staged:
         return f"{{\n{run}\n}}\n"
     lines = [
@@ -296,8 +297,11 @@ def script(job: Described) -> str:
     ]
     lines += [f"chmod u+x {_path(one.name)}\n" for one in job.staged if one.source and _path(one.name) in map(_path, job.argv[:1])]
     lines.append(f"({run})\n_code=$?\n")
+    if any(one.delete for one in job.staged):  # homes are shared, so the job's file may be the original or the result itself
+        kept = " ".join(_file_of(url) for one in job.staged for url in (one.source, one.target) if url.startswith("file:"))
+        lines.append(f'_remove() {{ for _kept in {kept}; do [ ! "$1" -ef "$_kept" ] || return 0; done; rm -f "$1"; }}\n')
     for one in job.staged:  # what could not be staged out is not deleted
-        out, remove = _stage_out(one) if one.target else "true", f"rm -f {_path(one.name)}" if one.delete else "true"
+        out, remove = _stage_out(one) if one.target else "true", f"_remove {_path(one.name)}" if one.delete else "true"
         lines.append(f'if {out}; then {remove}; else {_failed(one, "to", one.target)}; [ "$_code" != 0 ] || _code=74; fi\n')
     return f'{{\n{"".join(lines)}exit "$_code"\n}}\n'
 
@@ -305,6 +309,11 @@ def script(job: Described) -> str:
 def _path(name: str) -> str:
     """Return a file's name as a word of shell that no program takes for an option."""
     return shlex.quote(name if name.startswith(("/", "./")) else f"./{name}")
+
+
+def _file_of(url: str) -> str:
+    """Return the file of a `file:` URL as a word of shell."""
+    return _path(unquote(urlsplit(url).path))
 
 
 def _curl(url: str) -> str:
@@ -319,14 +328,16 @@ def _copy(origin: str, path: str, flag: str) -> str:
 
 
 def _stage_in(one: Staged) -> str:
-    origin = f"cat {_path(unquote(urlsplit(one.source).path))}" if one.source.startswith("file:") else f"{_curl(one.source)} -L"
+    origin = f"cat {_file_of(one.source)}" if one.source.startswith("file:") else f"{_curl(one.source)} -L"
     copy = _copy(origin, _path(one.name), one.flag)
+    if one.flag == "overwrite" and one.source.startswith("file:"):  # a copy onto itself would lose the file's mode
+        return f"[ {_file_of(one.source)} -ef {_path(one.name)} ] || {{ {copy}; }}"
     return f"[ -e {_path(one.name)} ] || {{ {copy}; }}" if one.flag == "dontOverwrite" else copy
 
 
 def _stage_out(one: Staged) -> str:
     if one.target.startswith("file:"):
-        path = _path(unquote(urlsplit(one.target).path))
+        path = _file_of(one.target)
         is_there, put = f"[ -e {path} ]", _copy(f"cat {_path(one.name)}", path, one.flag)
     else:
         is_there = f"{_curl(one.target)} -I >/dev/null 2>&1"

@@ -1,26 +1,30 @@
-"""What a job is to be, by SAGA's attributes, as a job of the grid. Pure: the mapping of this interface, as a table."""
+"""What a job is to be, by SAGA's attributes, as a job of the grid."""
 
 from __future__ import annotations
 
+import dataclasses
 import fnmatch
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from xtreemos.aem.jsdl import ARCHITECTURES
+from xtreemos.aem import jsdl
+from xtreemos.aem.jobspec import PARTS_MAX
 from xtreemos.foundation.demands import BadArgument
+from xtreemos.jobs.client import LABEL_CHARS_MAX
 from xtreemos.jobs.script import Wanted
 from xtreemos.saga.attributes import Attributes
 from xtreemos.saga.errors import BadParameter, NotThere
+from xtreemos.saga.processes import Processes, processes
+from xtreemos.saga.staging import Reaches, staged
 
 MEGABYTE = 1 << 20
-REFUSED = {
-    "interactive": "run it with `xos run`, or use files",
-    "spmd_variation": "a job runs on one machine; start the parts by a program of your own, or submit several jobs",
-    "file_transfer": "your home and the volumes are on every machine: name the files by their paths",
-    "job_start_time": "submit it when it may begin",
-}
+START_TIME_MAX = 1 << 35
+_LISTS = ("arguments", "candidate_hosts", "cpu_architecture", "operating_system_type", "environment", "file_transfer")
+_COUNTS = ("number_of_processes", "processes_per_host", "threads_per_process")
+_AMOUNTS = ("total_cpu_count", "wall_time_limit", "total_physical_memory")
 _WORD = re.compile(r"[\w.+-]+", re.ASCII)
 
 
@@ -67,56 +71,88 @@ class Description(Attributes):
     on: str | None = None
 
 
-def wanted(description: Description) -> Wanted:
+def wanted(description: Description, reaches: Reaches = lambda _path: False) -> Wanted:
     """Return the job of the grid that a description means.
 
     Raises:
         BadParameter: a value is wrong or missing. NotThere: the grid has no such thing.
     """
-    if not description.executable:
-        raise BadParameter("a job needs an executable")
-    for name in ("arguments", "candidate_hosts", "cpu_architecture", "operating_system_type", "environment"):
-        if isinstance(value := getattr(description, name), str) and value:
-            raise BadParameter(f"{name} is a list, not a string", f"write [{value!r}]")
-    for name, instead in REFUSED.items():
-        if getattr(description, name):
-            raise NotThere(f"jobs have no {name} here", instead)
-    if (description.number_of_processes or 1) > 1:
-        raise NotThere("a job is one process here", REFUSED["spmd_variation"])
-    numbers = {
-        name: getattr(description, name)
-        for name in ("total_cpu_count", "threads_per_process", "wall_time_limit", "total_physical_memory")
-    }
-    for name, value in numbers.items():
-        if value is not None and not (isinstance(value, int | float) and value > 0):
-            raise BadParameter(f"{name} must be above 0, and a number: not {value!r}")
-    for ours, standard in (("cpus", "total_cpu_count"), ("memory", "total_physical_memory")):
-        if getattr(description, ours) and getattr(description, standard):
-            raise BadParameter(f"both {ours} and {standard} are given")
+    _check(description)
+    layout = processes(
+        description.spmd_variation or "",
+        count=description.number_of_processes,
+        per_host=description.processes_per_host,
+        threads=description.threads_per_process,
+        cpus=description.total_cpu_count,
+    )
+    if layout.hosts > min(PARTS_MAX, len(set(description.candidate_hosts)) or PARTS_MAX):
+        raise BadParameter(f"the job needs {layout.hosts} hosts, and cannot have so many", "raise processes_per_host")
+    files = staged(description.file_transfer or (), cleanup=str(description.cleanup) == "True", reaches=reaches)
     try:
-        return _wanted(description)
+        return _launched(_program(description, layout), layout, files)
     except BadArgument as error:
         raise BadParameter(error.message, error.hint) from error
 
 
-def _wanted(description: Description) -> Wanted:
+def _check(description: Description) -> None:
+    if not description.executable:
+        raise BadParameter("a job needs an executable")
+    for name in _LISTS:
+        if isinstance(value := getattr(description, name), str) and value:
+            raise BadParameter(f"{name} is a list, not a string", f"write [{value!r}]")
+    if description.interactive:
+        raise NotThere("jobs have no interactive here", "run it with `xos run`, or use files")
+    for name in (*_COUNTS, *_AMOUNTS):
+        value = getattr(description, name)
+        if value is not None and not (isinstance(value, int | float) and 0 < value < math.inf):
+            raise BadParameter(f"{name} must be above 0, and a number: not {value!r}")
+        if name in _COUNTS and isinstance(value, float):
+            raise BadParameter(f"{name} must be a whole number, not {value!r}")
+    if (start := description.job_start_time) and not (isinstance(start, int | float) and 0 < start < START_TIME_MAX):
+        raise BadParameter(f"job_start_time is a number of seconds since 1970, not {start!r}")
+    if not isinstance(description.spmd_variation or "", str):
+        raise BadParameter(f"spmd_variation is a name such as MPI, not {description.spmd_variation!r}")
+    for ours, standard in (("cpus", "total_cpu_count"), ("memory", "total_physical_memory")):
+        if getattr(description, ours) and getattr(description, standard):
+            raise BadParameter(f"both {ours} and {standard} are given")
+
+
+def _program(description: Description, layout: Processes) -> Wanted:
+    """Return the job without launcher and staging. The standard's totals are divided among the hosts."""
+    threads, cpus, memory = description.threads_per_process, description.total_cpu_count, description.total_physical_memory
     return Wanted(
         [description.executable, *description.arguments],
         name=description.name,
         kind="saga",
-        env=environment(description.environment),
+        env=({"OMP_NUM_THREADS": str(threads)} if threads else {}) | environment(description.environment),
         cwd=description.working_directory or None,
         stdin=description.input or None,
         stdout=description.output or None,
         stderr=description.error or None,
-        cpus=description.cpus or description.total_cpu_count or description.threads_per_process,
+        nodes=layout.hosts,
+        cpus=description.cpus or (cpus and cpus / layout.hosts) or (threads and threads * layout.per_host),
         memory=description.memory,
         gpus=description.gpus,
         on=description.on,
-        memory_bytes=description.total_physical_memory and description.total_physical_memory * MEGABYTE,
+        memory_bytes=math.ceil(memory * MEGABYTE / layout.hosts) if memory else None,
         wall_s=description.wall_time_limit,
         where=where(description),
+        begin_at=description.job_start_time or None,
     )
+
+
+def _launched(job: Wanted, layout: Processes, files: tuple[jsdl.Staged, ...]) -> Wanted:
+    """Put the launcher before the program, and the staging around both. The streams are opened within the staging."""
+    argv, launcher = [*job.argv], layout.launcher()
+    if not (launcher or files):
+        return job
+    if "/" not in argv[0] and any(one.source and one.name in (argv[0], f"./{argv[0]}") for one in files):
+        argv[0] = f"./{argv[0]}"
+    job = dataclasses.replace(job, name=job.label.name, shown_as=" ".join(argv)[:LABEL_CHARS_MAX], env=layout.variables(argv, job.env))
+    if not files:
+        return dataclasses.replace(job, argv=[*launcher, *argv])
+    described = jsdl.Described(argv, stdin=job.stdin, stdout=job.stdout, stderr=job.stderr or job.stdout, staged=files)
+    return dataclasses.replace(job, argv=[], text=jsdl.script(described, launcher), stdin=None, stdout=None, stderr=None)
 
 
 def environment(given: Mapping[str, str] | Sequence[str]) -> dict[str, str]:
@@ -135,7 +171,7 @@ def where(description: Description) -> str | None:
     if systems and not any(fnmatch.fnmatchcase(one.lower(), "*linux*") for one in systems):
         raise BadParameter(f"all machines run Linux, and none {systems[0]}")
     choices = {
-        "arch": [ARCHITECTURES.get(one.lower(), one) for one in description.cpu_architecture],
+        "arch": [jsdl.ARCHITECTURES.get(one.lower(), one) for one in description.cpu_architecture],
         "node": description.candidate_hosts,
     }
     conditions = []

@@ -10,8 +10,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, Self
 
+from xtreemos.aem.jobspec import is_everywhere
 from xtreemos.errors import XosError
 from xtreemos.foundation import signals
+from xtreemos.foundation.paths import is_personal_session
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job as GridJob
 from xtreemos.jobs.model import State as GridState
@@ -55,6 +57,8 @@ class Service(SagaObject):
         vo = job_vo(urls[0] if urls else "") or self.session.vo
         with _grid():
             self.jobs = Jobs(vo)
+        self._vo = vo
+        self._identity: tuple[str, str] | None = None
         self.url = Url(f"xos://{vo or 'localhost'}/jobs")
         self._lock = threading.Lock()
         self._known: dict[str, GridJob] = {}
@@ -62,7 +66,6 @@ class Service(SagaObject):
 
     def create_job(self, description: Description) -> Job:
         """Return a job that has not begun. Raises BadParameter, NotThere."""
-        wanted(description)  # what is wrong is told here
         return Job(self, description.clone())
 
     def run_job(self, command: str, host: str = "") -> Job:
@@ -85,6 +88,16 @@ class Service(SagaObject):
     def get_self(self) -> Job:
         """Return the job that this program runs in. Raises DoesNotExist: it is in none."""
         return self.get_job(os.environ.get("XOS_JOB", ""))
+
+    def reaches(self, path: str) -> bool:
+        """Tell whether a path of this machine is the same file in a job. Jobs of a personal grid see the machine's own files."""
+        if is_personal_session(self._vo):
+            return True
+        if self._identity is None:
+            with _grid():
+                mine = self.jobs.ask("whoami")
+            self._identity = mine["user"], mine["vo"]
+        return is_everywhere(path, *self._identity)
 
     def look(self) -> dict[str, GridJob]:
         """Return what the grid knows of all jobs, at most LOOK_S old."""
@@ -123,6 +136,8 @@ class Job(Attributes):
     def __init__(self, service: Service, description: Description | None, native_id: str = "") -> None:
         self.service = service
         self._description = description
+        self._wanted = description and wanted(description, service.reaches)
+        """Relative local files are those of the folder in which the job was created."""
         self._grid_id = native_id
         self._watchers: dict[threading.Thread, threading.Event] = {}
 
@@ -193,10 +208,10 @@ class Job(Attributes):
 
     def run(self) -> Self:
         """Submit it. It is durable when this returns."""
-        if self._grid_id:
+        if self._grid_id or self._wanted is None:
             raise IncorrectState("the job has begun already")
         with _grid():
-            (submitted,) = self.service.jobs.submit(wanted(self.description))
+            (submitted,) = self.service.jobs.submit(self._wanted)
         self.service.forget()
         self._grid_id = submitted  # only now: a callback's thread must not look for it in an earlier listing
         return self
