@@ -102,6 +102,26 @@ def test_xos_shell_is_the_same_for_somebody_with_another_account(node):
     assert "Authentication failure" in said  # it opened the account once, and for him alone
 
 
+def test_a_login_opens_the_grid_shell_and_the_shell_logs_in(node):
+    password, prompt = ("Password of dora@demo: ", PASSWORD), r"\$ "
+    inside = (r"dora@\S+\$ ", "echo in=${XOS_SHELL:+grid}; exit 7")
+    typed = [
+        "xos logout; xos shell </dev/null; echo piped=$?; xos login --shell dora@demo </dev/null; echo option=$?; xos shell",
+        "echo unanswered=$?; xos shell",
+        "echo asked=$?; xos login --shell dora@demo",
+        f"echo opened=$?; export XOS_LOGIN_SHELL=1; echo {PASSWORD} | xos login dora@demo --password-stdin; xos login dora@demo >/dev/null",
+        "echo script=$?; xos login dora@demo",
+        "echo setting=$?; xos logout; exit",
+    ]
+    question = r"Log in as \[hugo@demo\]: "
+    replies = [[(question, "\x04")], [(question, "dora@demo"), password, inside], [password, inside], [password], [password, inside], []]
+    steps = [step for line, more in zip(typed, replies, strict=True) for step in [(prompt, line), *more]]
+    said, _code = talk(node, as_hugo("bash --norc"), *steps)
+    codes = {"piped": "69", "option": "2", "unanswered": "69", "asked": "7", "opened": "7", "script": "0", "setting": "7"}
+    assert dict(re.findall(r"^(\w+)=(\d+)$", said, re.MULTILINE)) == codes
+    assert said.count("in=grid\n") == 3
+
+
 def test_ssh_with_a_session_sits_down_too(node):
     node.out("xos ssh-config > ~/t5-sit.cfg")
     said = node.out("ssh -F ~/t5-sit.cfg n2 'echo job=$XOS_JOB; pwd; bash -lc \"command -v xos\"'")

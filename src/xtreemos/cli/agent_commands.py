@@ -44,11 +44,19 @@ def run(argv: list[str]) -> NoReturn:
 
 def ensure_agent(argv: list[str]) -> bool:
     """If the session's agent died, start it again from the keyring, and tell whether it had; say so if there is no session at all."""
+    try:
+        return revive_agent(argv)
+    except Unreachable as error:
+        _without_session(argv, error)
+
+
+def revive_agent(argv: list[str]) -> bool:
+    """As `ensure_agent`, but raises Unreachable if there is no session."""
     link = context.agent_socket().with_name("ghost.sock")
     if is_served(link):
         return False
     if not link.is_symlink():
-        _without_session(argv, context.not_logged_in())
+        raise context.not_logged_in()
     vo = os.path.basename(os.readlink(link)).removeprefix("ghost-").removesuffix(".sock")
     from xtreemos.aem.agent.login import launcher
     from xtreemos.node.rootless import logout
@@ -59,11 +67,10 @@ def ensure_agent(argv: list[str]) -> bool:
             launcher.resume(context.grid_dir(), vo, scope=logout.protect()[0] if is_personal_session(vo) else ())
         except TryLater:  # the new one was killed, too; the session is still in the keyring
             continue
-        except XosError:
+        except XosError as error:
             if not is_served(link):  # else another command has started it meanwhile
-                _without_session(
-                    argv, Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: {context.login_command(vo)}")
-                )
+                hint = f"log in again: {context.login_command(vo)}"
+                raise Unreachable(f"your session in VO {vo} ended with its agent", hint) from error
         break
     else:
         context.fail(TryLater(f"the agent of your session in VO {vo} does not start", f"try again, or see {launcher.log_path(vo)}"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Annotated, Any
 
@@ -15,7 +16,28 @@ from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, UsageError, X
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.ownaccount import own_vo
 from xtreemos.foundation.paths import agent_dir
+from xtreemos.foundation.tools import xos_path
 from xtreemos.names import split_user_at_vo
+
+SHELL_SETTING = "XOS_LOGIN_SHELL"
+
+
+def is_at_terminal() -> bool:
+    """Tell whether a person can answer: all three streams are terminals, and this process is in the foreground."""
+    try:
+        return all(map(os.isatty, (0, 1, 2))) and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:  # the terminal is not this session's
+        return False
+
+
+def _opens_shell(option: bool | None, *, password_stdin: bool) -> bool:
+    """The setting never nests shells and never catches a script. Raises UsageError if the option cannot be followed."""
+    if option is None:
+        is_inside = any(map(os.environ.get, ("XOS_SHELL", "XOS_JOB")))
+        return os.environ.get(SHELL_SETTING, "") not in ("", "0") and not (is_inside or password_stdin) and is_at_terminal()
+    if option and not is_at_terminal():
+        raise UsageError("--shell needs a terminal", "in a script, log in and then use: xos shell -c COMMAND")
+    return option
 
 
 def login(
@@ -32,6 +54,10 @@ def login(
     browser: Annotated[bool, typer.Option("--browser", help="Open this machine's browser instead of showing a code.")] = False,
     home: Annotated[str, typer.Option("--from", metavar="VO", help="Log in by your session in this other VO.")] = "",
     link: Annotated[bool, typer.Option("--link", help="Replace your password by your institute's account, or by your membership in the --from VO.")] = False,
+    shell: Annotated[
+        bool | None,
+        typer.Option("--shell/--no-shell", help=f"Open the grid shell afterwards. On a terminal, {SHELL_SETTING}=1 makes that the default.", show_default=False),
+    ] = None,
 ) -> None:
     """Log in to a VO, once: from then on programs run in it without asking again. Logging in again prolongs the session."""
 
@@ -40,6 +66,7 @@ def login(
         from xtreemos.cli import login_provider
         from xtreemos.vo.grid import load_grid
 
+        opens_shell = _opens_shell(shell, password_stdin=password_stdin)
         if who.rpartition("@")[2] == own_vo():  # calls in that VO's home may be waiting for this login's ticket
             context.ignore_home()
         if home and (provider or browser):
@@ -65,6 +92,9 @@ def login(
         answer = with_code(attempt, password, stdin=password_stdin)
         report_login(answer["user"], vo, answer)
         remind(vo)
+        if opens_shell:
+            sys.stdout.flush()
+            os.execvp(xos_path() or "xos", ["xos", "shell"])  # noqa: S606  # our own command
 
     context.guarded(work)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pwd
 import shlex
@@ -11,9 +12,9 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from xtreemos.cli import agent_commands, context
-from xtreemos.errors import NotFound
-from xtreemos.foundation.ownaccount import is_grid_account
+from xtreemos.cli import agent_commands, context, session
+from xtreemos.errors import NotFound, Unreachable, XosError
+from xtreemos.foundation.ownaccount import is_grid_account, own_name
 from xtreemos.foundation.paths import has_node
 from xtreemos.foundation.tools import need_node, xos_path
 
@@ -22,12 +23,17 @@ def shell(
     words: Annotated[list[str] | None, typer.Argument(metavar="[SHELL] [ARGUMENTS]", help="A shell other than yours, and arguments for it, such as -c COMMAND.")] = None,
     here: Annotated[bool, typer.Option("--here", help="Keep this account, also on a node.")] = False,
 ) -> None:
-    """Open the grid shell: type a program's name, and it runs on a remote node if it is worth the overhead. On a node you become the grid's user, in your home."""
+    """Open the grid shell: type a program's name, and it runs on a remote node if it is worth the overhead. On a node you become the grid's user, in your home.
+
+    On a terminal, it first logs you in if you have no valid session.
+    """
 
     def work() -> None:
         from xtreemos.vo.grid import load_grid, own_node
 
         need_node("the grid shell")
+        if session.is_at_terminal() and not os.environ.get("XOS_JOB"):
+            _log_in_if_needed()
         agent_commands.ensure_agent(["xos"])
         grid = context.grid_dir()
         if here or is_grid_account() or not (has_node(grid) and own_node(load_grid(grid), grid)):
@@ -37,6 +43,40 @@ def shell(
         os.execvp("su", ["su", "--session-command", command, "-", account])  # noqa: S606  # no shell wanted: `su` starts one
 
     context.guarded(work)
+
+
+def _log_in_if_needed() -> None:
+    """Ask who the user is, and log in, unless the session is valid. Without an answer, the command fails as it does without a terminal."""
+    try:
+        agent_commands.revive_agent(["xos"])
+        mine = asyncio.run(context.agent_call("whoami"))
+    except Unreachable as error:
+        why, likely = error.message, _likely_login()
+    else:
+        if not (mine.get("over") or mine.get("revoked")):
+            return
+        why, likely = f"your session in VO {mine['vo']} is over", f"{mine['user']}@{mine['vo']}"
+    print(f"xos: {why}", file=sys.stderr)
+    try:
+        who = input(f"Log in as [{likely}]: " if likely else "Log in as (USER@VO): ").strip() or likely
+    except EOFError:
+        print()
+        return
+    if who:
+        session.login(who, shell=False)
+        sys.stdout.flush()
+
+
+def _likely_login() -> str:
+    """Return the USER@VO of a grid account, or this account's name in the only VO; "" if there is no guess."""
+    if name := own_name():
+        return "@".join(name.rsplit(".", 1))
+    try:
+        vos = [vo] if (vo := context.vo_option()) else list(context.known_vos().vos)
+    except XosError:  # this machine knows no grid yet; a link as the answer changes that
+        return ""
+    user = os.environ.get("USER")
+    return f"{user}@{vos[0]}" if user and len(vos) == 1 else ""
 
 
 def _become_shell(words: list[str]) -> NoReturn:
