@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 
 import pytest
 
@@ -84,9 +85,83 @@ for call in (left.rethrow, left.get_stdin, lambda: service.get_job("[x]-[jnosuch
 """)
     assert lines[0] == "Failed 3"
     assert lines[1] == "IncorrectState the job failed (failed, exit code 3)"
-    assert lines[2].startswith("NotThere Job.get_stdin is not there")
+    assert lines[2].startswith("IncorrectState only an interactive job takes input")
     assert lines[3].startswith("DoesNotExist")
     assert lines[4].split()[0] in {"AuthenticationFailed", "BadParameter"}
+
+
+def test_an_interactive_job_is_a_job_like_any_other(program):
+    lines = program("""
+from xtreemos import saga
+service = saga.job.Service()
+job = service.run_job("sh -c 'cat; echo bye >&2; exit 3'", "n2", interactive=True)
+reading = saga.Task(job.get_stdout().readline).run()
+print(job.state, job.execution_hosts, job.wait(0), reading.state)
+job.get_stdin().write("hello\\n")
+print(reading.result)
+job.stdin.close()
+print(job.wait(), service.get_job(job.id).exit_code, job.stdout.read(), job.stderr.read())
+open("in", "w").write("a")
+both = saga.job.Description("cat", ["data", "-"], interactive=True, number_of_processes=2, file_transfer=["in > data"])
+job = service.create_job(both).run()
+job.stdin.write("b")
+job.stdin.close()
+print(sorted(job.stdout.read().decode()), job.wait(), job.state, sorted(job.execution_hosts))
+for call in (lambda: service.run_job("true", "n9", True), lambda: service.create_job(saga.job.Description("true", file_transfer=["/tmp/a < b"]))):
+    try: call()
+    except saga.SagaException as error: print(type(error).__name__)
+""")
+    assert lines == [
+        "Running ['n2'] False Running",
+        "b'hello\\n'",
+        "True 3 b'' b'bye\\n'",
+        "['a', 'a', 'b'] True Done ['n1', 'n2']",
+        "NoSuccess",
+        "NotThere",
+    ]
+
+
+@pytest.mark.skipif(not shutil.which("orted"), reason="needs Open MPI 4")
+def test_mpi_starts_the_ranks_where_and_when_the_description_says(program):
+    lines = program("""
+import time
+from xtreemos import saga
+show = ["-c", "echo $OMPI_COMM_WORLD_RANK $(hostname) $A"]
+ranks = saga.job.Description("sh", show, {"A": "a"}, spmd_variation="MPI", number_of_processes=3, processes_per_host=2)
+ranks.job_start_time = int(time.time()) + 2
+job = saga.job.Service().create_job(ranks).run()
+job.wait()
+print(job.started >= ranks.job_start_time, sorted(job.execution_hosts), sorted(job.stdout.decode().splitlines()))
+""")
+    assert lines == ["True ['n1', 'n2'] ['0 p0 a', '1 p0 a', '2 p1 a']"]
+
+
+def test_rpc_says_why_a_call_failed(program):
+    lines = program("""
+from xtreemos import saga
+for name in ("math.sqrt", "math.nosuch"):
+    with saga.rpc.RPC(name) as handle:
+        try: handle.call([saga.rpc.Parameter(-1)])
+        except saga.SagaException as error: print(type(error).__name__, type(error.__cause__).__name__)
+""")
+    assert lines == ["NoSuccess ValueError", "DoesNotExist AttributeError"]
+
+
+def test_a_logical_file_gets_a_replica_and_its_mode_protects_it(program):
+    lines = program("""
+import os
+from xtreemos import saga
+os.setxattr(".", "xtreemfs.wish", b"1")
+with saga.filesystem.File("data", saga.CREATE | saga.WRITE) as file: file.write("abc")
+data = saga.replica.LogicalFile("data")
+(first,) = data.list_locations()
+data.replicate()
+print(first.host, first.path, saga.filesystem.File(first).read(), sorted(one.userinfo for one in data.list_locations()))
+for call in (lambda: data.replicate(timeout=0), lambda: data.remove_location(first), lambda: os.chmod("data", 0o400) or data.add_location("http://far/a")):
+    try: call()
+    except saga.SagaException as error: print(type(error).__name__)
+""")
+    assert lines == ["demo /files/home-alice/saga/data b'abc' ['n1', 'n2']", "Timeout", "NotThere", "PermissionDenied"]
 
 
 def test_jobs_are_cancelled_although_some_have_ended_by_themselves(program):

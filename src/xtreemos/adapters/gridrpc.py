@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import itertools
 import pkgutil
+import re
 import threading
 from collections.abc import Callable, Iterable
 from concurrent import futures
@@ -23,7 +24,6 @@ from typing import Any, Self
 
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.futures import Grid
-from xtreemos.saga.description import Description, where
 
 SESSIONS_MAX = 256
 """Calls that nobody has waited for. For more of them there is `Grid.map`."""
@@ -39,6 +39,8 @@ class FunctionHandle:
     def __post_init__(self) -> None:
         if "." not in self.name or not all(word.isidentifier() for word in self.name.split(".")):
             raise UsageError(f"{self.name!r} names no function", "write MODULE.FUNCTION, as math.sqrt")
+        if not re.fullmatch(r"[\w.+-]*", self.server or "", re.ASCII):
+            raise UsageError(f"{self.server!r} is no name")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ class Client:
             if len(self._sessions) >= SESSIONS_MAX:
                 raise TryLater(f"{SESSIONS_MAX} calls are on their way", "wait for one of them first")
             idle = self._idle.get(handle.server)
-            servers = where(Description(candidate_hosts=[handle.server] if handle.server else []))
+            servers = f"node=={handle.server}" if handle.server else None
             worker = idle.pop() if idle else Grid(1, where=servers, **self._options)
             number = next(self._numbers)
             self._sessions[number] = _Session(handle, worker, worker.submit(_by_name(handle.name), *arguments))

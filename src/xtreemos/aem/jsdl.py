@@ -279,13 +279,14 @@ _CURL = """_curl() { _u=$1; shift; printf 'url = "%s"\\n' "$_u" | curl -qfsS -g 
 """The URL may hold a password, so it is in no command line: printf is the shell's own."""
 
 
-def script(job: Described, launcher: Sequence[str] = ()) -> str:
+def script(job: Described, launcher: Sequence[str] = (), *, keeps_input: bool = False) -> str:
     """Write what `sh` runs for a job with files: stage in, the program with its streams, stage out, delete.
 
     Its exit code is the program's, or 74 if that is 0 and a file could not be staged. It is one compound command, read whole before it begins.
-    `launcher` is a command that takes the program as its arguments.
+    `launcher` is a command that takes the program as its arguments. With `keeps_input`, the program reads the script's own input.
     """
-    streams = f"<{_path(job.stdin or '/dev/null')}" + (f" >{_path(job.stdout)}" if job.stdout else "")
+    streams = "" if keeps_input else f"<{_path(job.stdin or '/dev/null')}"
+    streams += f" >{_path(job.stdout)}" if job.stdout else ""
     if job.stderr:
         streams += " 2>&1" if job.stderr == job.stdout else f" 2>{_path(job.stderr)}"
     run = f"exec {shlex.join([*launcher, *(job.argv or ['true'])])} {streams}"
@@ -296,7 +297,7 @@ def script(job: Described, launcher: Sequence[str] = ()) -> str:
         *(f"{{ {_stage_in(one)}; }} || {{ {_failed(one, 'from', one.source)}; exit 74; }}\n" for one in job.staged if one.source),
     ]
     lines += [f"chmod u+x {_path(one.name)}\n" for one in job.staged if one.source and _path(one.name) in map(_path, job.argv[:1])]
-    lines.append(f"({run})\n_code=$?\n")
+    lines.append(f"trap : USR1 USR2\n({run})\n_code=$?\n")  # such signals to the whole job are for the program
     if any(one.delete for one in job.staged):  # homes are shared, so the job's file may be the original or the result itself
         kept = " ".join(_file_of(url) for one in job.staged for url in (one.source, one.target) if url.startswith("file:"))
         lines.append(f'_remove() {{ for _kept in {kept}; do [ ! "$1" -ef "$_kept" ] || return 0; done; rm -f "$1"; }}\n')

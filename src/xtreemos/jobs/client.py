@@ -248,13 +248,18 @@ class Jobs:
 
     def become_job(self, wanted: Wanted, *, terminal: bool = False) -> NoReturn:
         """Go on as a foreground job with our streams. `terminal`: the job gets one even if we have none. Raises UsageError."""
+        argv, env = self.foreground_command(wanted, terminal=terminal)
+        os.execve(argv[0], argv, env)  # noqa: S606  # no shell on purpose
+
+    def foreground_command(self, wanted: Wanted, *, terminal: bool = False) -> tuple[list[str], dict[str, str]]:
+        """Return the command line and the variables of the `xos run` that `become_job` executes."""
         if wanted.tasks or wanted.after or wanted.begin_at:
             raise UsageError("a foreground job is no array, and waits neither for other jobs nor for a time")
         text = _checked(script(wanted, foreground=True, is_personal=is_personal_session(self._vo)))
         env = {**_environment(wanted, os.environ), SCRIPT_VARIABLE: os.fsdecode(text)}
         env |= {name: os.environ[name] for name in ("TERM",) if name in os.environ}
         words = [*_demands(wanted), *(["-t"] if terminal else []), "--", "sh", "-c", EVALUATE, *wanted.label.words()[2:]]
-        os.execve(self._command[0], [*self._command, "run", *words], env)  # noqa: S606  # no shell on purpose
+        return [*self._command, "run", *words], env
 
     def run_beside(self, job: str, argv: Sequence[str]) -> str:
         """Run a program among the processes of a running job, and return its output. Raises XosError if it fails."""

@@ -116,6 +116,8 @@ class Job:
     """The part of an ended job's `cpu_s` that was spent in user mode; None if that is unknown."""
     system_s: float | None = None
     """The same for the time in the kernel."""
+    part_of: tuple[str, ...] = ()
+    """Of a part: the id of its part 0, and that of the job which started the parts, if any."""
 
     @property
     def name(self) -> str:
@@ -171,6 +173,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
     if label.kind not in ("", "srun") and row.get("detached") is False:  # a part has the label of its job, but an id of its own
         label = Label(label.kind, label.name)
         part = 0 if part is None and state.is_end else part  # nodes of an earlier release do not record the numbers of parts
+    started_by = (row.get("ancestors") or [None])[-1]
     return Job(
         id=row["job"],
         state=state,
@@ -196,7 +199,8 @@ def job_of(row: Mapping[str, Any]) -> Job:
         is_held=bool(row.get("held")) and row["state"] == "queued",
         priority=row.get("priority") or 0,
         limits={name: value for name, value in (row.get("limits") or {}).items() if value},
-        started_by=(row.get("ancestors") or [None])[-1],
+        started_by=started_by,
+        part_of=tuple(filter(None, (row["part_of"], started_by or record.get("started_by")))) if row.get("part_of") else (),
         numbers=range(0) if part else numbers_of(notes, row.get("wrapper") or row.get("command") or ""),
     )
 

@@ -6,13 +6,14 @@
     job.wait()
     print(job.exit_code, job.stdout)
 
-Packages are those of the standard: `job`, `namespace`, `filesystem`, `stream`; what all use is here. Jobs are `xtreemos.jobs`, files are the mounted ones.
+Packages are those of the standard: `job`, `namespace`, `filesystem`, `replica`, `stream`, `rpc`; what all use is here. Jobs are `xtreemos.jobs`, files are the mounted ones.
 `model.ABSENT` lists what there is not.
 """
 
+import importlib
 from typing import Any
 
-from xtreemos.saga import filesystem, job, namespace, stream
+from xtreemos.saga import filesystem, job, namespace, replica, stream
 from xtreemos.saga.attributes import Attributes, SagaObject
 from xtreemos.saga.errors import (
     AlreadyExists,
@@ -98,12 +99,15 @@ __all__ = [
     "filesystem",
     "job",
     "namespace",
+    "replica",
     "stream",
 ]
 
 
 def __getattr__(name: str) -> Any:
-    """Say what to use in place of a package that there is not."""
+    """Import `rpc`, which needs `xtreemos.futures`, at its first use. Say what to use in place of a package that there is not."""
+    if name == "rpc":
+        return importlib.import_module("xtreemos.saga.rpc")
     if name in ABSENT:
         raise NotThere(f"there is no package saga.{name}", ABSENT[name])
     raise AttributeError(f"module 'xtreemos.saga' has no attribute {name!r}")

@@ -25,7 +25,7 @@ class SagaObject:
     def object_id(self) -> str:
         """A name of its own in this program; the standard's `get_id`, which for jobs is that of the job."""
         if "_object_id" not in self.__dict__:
-            self.__dict__["_object_id"] = f"{type(self).__name__.lower()}-{next(_numbers)}"
+            self.__dict__.setdefault("_object_id", f"{type(self).__name__.lower()}-{next(_numbers)}")  # threads agree on one
         return str(self.__dict__["_object_id"])
 
     def clone(self) -> Self:

@@ -16,7 +16,7 @@ from xtreemos.foundation.demands import BadArgument
 from xtreemos.jobs.client import LABEL_CHARS_MAX
 from xtreemos.jobs.script import Wanted
 from xtreemos.saga.attributes import Attributes
-from xtreemos.saga.errors import BadParameter, NotThere
+from xtreemos.saga.errors import BadParameter
 from xtreemos.saga.processes import Processes, processes
 from xtreemos.saga.staging import Reaches, staged
 
@@ -89,7 +89,10 @@ def wanted(description: Description, reaches: Reaches = lambda _path: False) -> 
         raise BadParameter(f"the job needs {layout.hosts} hosts, and cannot have so many", "raise processes_per_host")
     files = staged(description.file_transfer or (), cleanup=str(description.cleanup) == "True", reaches=reaches)
     try:
-        return _launched(_program(description, layout), layout, files)
+        job = _program(description, layout)
+        if description.interactive:
+            job = dataclasses.replace(job, stdin=None, stdout=None, stderr=None)
+        return _launched(job, layout, files, keeps_input=description.interactive)
     except BadArgument as error:
         raise BadParameter(error.message, error.hint) from error
 
@@ -100,8 +103,8 @@ def _check(description: Description) -> None:
     for name in _LISTS:
         if isinstance(value := getattr(description, name), str) and value:
             raise BadParameter(f"{name} is a list, not a string", f"write [{value!r}]")
-    if description.interactive:
-        raise NotThere("jobs have no interactive here", "run it with `xos run`, or use files")
+    if description.interactive and description.job_start_time:
+        raise BadParameter("an interactive job starts at once", "leave job_start_time out")
     for name in (*_COUNTS, *_AMOUNTS):
         value = getattr(description, name)
         if value is not None and not (isinstance(value, int | float) and 0 < value < math.inf):
@@ -141,18 +144,21 @@ def _program(description: Description, layout: Processes) -> Wanted:
     )
 
 
-def _launched(job: Wanted, layout: Processes, files: tuple[jsdl.Staged, ...]) -> Wanted:
+def _launched(job: Wanted, layout: Processes, files: tuple[jsdl.Staged, ...], *, keeps_input: bool) -> Wanted:
     """Put the launcher before the program, and the staging around both. The streams are opened within the staging."""
     argv, launcher = [*job.argv], layout.launcher()
     if not (launcher or files):
         return job
     if "/" not in argv[0] and any(one.source and one.name in (argv[0], f"./{argv[0]}") for one in files):
         argv[0] = f"./{argv[0]}"
-    job = dataclasses.replace(job, name=job.label.name, shown_as=" ".join(argv)[:LABEL_CHARS_MAX], env=layout.variables(argv, job.env))
+    job = dataclasses.replace(
+        job, name=job.label.name, shown_as=" ".join(argv)[:LABEL_CHARS_MAX], env=layout.variables(argv, job.env)
+    )
     if not files:
         return dataclasses.replace(job, argv=[*launcher, *argv])
     described = jsdl.Described(argv, stdin=job.stdin, stdout=job.stdout, stderr=job.stderr or job.stdout, staged=files)
-    return dataclasses.replace(job, argv=[], text=jsdl.script(described, launcher), stdin=None, stdout=None, stderr=None)
+    text = jsdl.script(described, launcher, keeps_input=keeps_input)
+    return dataclasses.replace(job, argv=[], text=text, stdin=None, stdout=None, stderr=None)
 
 
 def environment(given: Mapping[str, str] | Sequence[str]) -> dict[str, str]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
 
-from xtreemos.saga import namespace
-from xtreemos.saga.errors import BadParameter, IncorrectState
+from xtreemos.saga import namespace, patterns
+from xtreemos.saga.errors import BadParameter, IncorrectState, NoSuccess
 from xtreemos.saga.model import Flags, Seek
 from xtreemos.saga.url import Name
 
@@ -20,6 +22,7 @@ class File(namespace.Entry):
     """An open file; for reading unless `flags` say otherwise."""
 
     def _begin(self, flags: Flags) -> None:
+        self._closing = threading.Lock()
         if flags & Flags.CREATEPARENTS:
             os.makedirs(os.path.dirname(self.path), exist_ok=True)
         ways = {Flags.WRITE: os.O_WRONLY, Flags.READWRITE: os.O_RDWR}
@@ -40,21 +43,19 @@ class File(namespace.Entry):
     @property
     def size(self) -> int:
         """Its length in bytes."""
-        with namespace.files():
-            return os.fstat(self._opened()).st_size
+        with self._opened():
+            return os.fstat(self._file.fileno()).st_size
 
     def read(self, size: int = -1) -> bytes:
         """Return so many bytes from where it is, all for -1; fewer at the end."""
-        self._opened()
-        with namespace.files():
+        with self._opened():
             return self._file.read(size) or b""
 
     def write(self, data: bytes | str) -> int:
         """Write all of it where it is; return how many bytes that were."""
-        self._opened()
         left = memoryview(data.encode() if isinstance(data, str) else data).cast("B")
         size = len(left)
-        with namespace.files():
+        with self._opened():
             while left:
                 left = left[self._file.write(left) or 0 :]
         return size
@@ -63,8 +64,7 @@ class File(namespace.Entry):
         """Go to a place; return where that is."""
         if whence not in WHENCE:
             raise BadParameter(f"{whence} is none of saga.START, CURRENT, END")
-        self._opened()
-        with namespace.files():
+        with self._opened():
             return self._file.seek(offset, WHENCE[whence])
 
     def read_v(self, sizes: Sequence[int]) -> list[bytes]:
@@ -75,12 +75,46 @@ class File(namespace.Entry):
         """Write several pieces, one behind the other."""
         return sum(map(self.write, pieces))
 
+    def size_p(self, pattern: str) -> int:
+        """Return how many bytes a pattern selects; `patterns` has the syntax."""
+        return patterns.parse(pattern).size
+
+    def read_p(self, pattern: str) -> bytes:
+        """Return the bytes that a pattern selects, as far as the file goes. Offsets count from the file's start, and its position stays."""
+        pieces = []
+        with self._opened():
+            end = self.size
+            for start, length in patterns.parse(pattern).segments():
+                if start >= end:
+                    break
+                offset, stop = start, min(start + length, end)
+                while offset < stop and (piece := os.pread(self._file.fileno(), stop - offset, offset)):
+                    pieces.append(piece)
+                    offset += len(piece)
+        return b"".join(pieces)
+
+    def write_p(self, pattern: str, data: bytes) -> int:
+        """Write to the places that `read_p` reads, and return the number of bytes. Raises BadParameter unless the sizes are equal."""
+        parsed, left = patterns.parse(pattern), memoryview(data).cast("B")
+        if len(left) != parsed.size:
+            raise BadParameter(f"the pattern selects {parsed.size} bytes, not {len(left)}")
+        with self._opened():
+            if fcntl.fcntl(self._file, fcntl.F_GETFL) & os.O_APPEND:
+                raise IncorrectState(f"{self.path} is open for appending, so a pattern cannot choose the places")
+            for offset, length in parsed.segments():
+                piece, left = left[:length], left[length:]
+                while piece:
+                    piece = piece[os.pwrite(self._file.fileno(), piece, offset + length - len(piece)) :]
+        return parsed.size
+
+    def modes_e(self) -> list[str]:
+        """Return the extended modes of reading and writing, of which there are none."""
+        return []
+
     def close(self, timeout: float = 0.0) -> None:
         """Bring what was written to the disks of the volume, and close it. May be repeated."""
-        if self._file.closed:
-            return
-        with namespace.files():
-            if self._file.writable():
+        with self._closing, namespace.files():
+            if not self._file.closed and self._file.writable():
                 os.fsync(self._file.fileno())
             self._file.close()
         super().close(timeout)
@@ -90,10 +124,17 @@ class File(namespace.Entry):
         if "_file" in self.__dict__:  # it could be opened
             self.close()
 
-    def _opened(self) -> int:
-        if self._file.closed:
-            raise IncorrectState(f"{self.path} is closed")
-        return self._file.fileno()
+    @contextlib.contextmanager
+    def _opened(self) -> Iterator[None]:
+        """Translate the errors of the open file, which another thread may close at any time."""
+        try:
+            with namespace.files():
+                self._file.fileno()
+                yield
+        except (ValueError, NoSuccess) as error:
+            if self._file.closed:
+                raise IncorrectState(f"{self.path} is closed") from error
+            raise
 
 
 class Directory(namespace.Directory):

@@ -1,4 +1,7 @@
-"""SAGA's package `job`: jobs of `xos sub`. They outlive the program, which finds them again by their ids."""
+"""SAGA's package `job`: jobs of `xos sub`, which outlive the program and are found again by their ids, and interactive jobs of `xos run`.
+
+Several threads may use a service or a job at once. No lock is held while a call waits for a job.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,22 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import ClassVar, Self
+from signal import SIGUSR1, SIGUSR2
+from typing import Any, ClassVar, Self
 
 from xtreemos.aem.jobspec import is_everywhere
 from xtreemos.errors import XosError
 from xtreemos.foundation import signals
 from xtreemos.foundation.paths import is_personal_session
 from xtreemos.jobs.client import Jobs
+from xtreemos.jobs.model import LABEL_NOTE
 from xtreemos.jobs.model import Job as GridJob
 from xtreemos.jobs.model import State as GridState
 from xtreemos.saga.arguments import without_session
 from xtreemos.saga.attributes import Attributes, SagaObject
-from xtreemos.saga.description import Description, wanted
+from xtreemos.saga.description import MEGABYTE, Description, wanted
 from xtreemos.saga.errors import BadParameter, DoesNotExist, IncorrectState, NotThere, of_grid
+from xtreemos.saga.interactive import Connection, Pipe
 from xtreemos.saga.model import STATES, State
 from xtreemos.saga.session import Session
 from xtreemos.saga.task import FOREVER
@@ -30,9 +36,14 @@ __all__ = ["Description", "Job", "Service"]
 
 LOOK_S = 0.5
 """One look at all jobs of a service serves whoever asks within this time."""
-METRICS = ("job.state",)
+METRICS: dict[str, Callable[[GridJob], Any]] = {
+    "job.state": lambda job: STATES[job.state],
+    "job.state_detail": lambda job: f"{job.state}: {job.reason}" if job.reason else str(job.state),
+    "job.cpu_time": lambda job: int(job.cpu_s),
+    "job.memory_use": lambda job: job.memory_bytes / MEGABYTE,
+}
 
-Callback = Callable[["Job", str, State], bool]
+Callback = Callable[["Job", str, Any], bool]
 """(job, metric, value) -> whether to call it again."""
 
 
@@ -63,16 +74,20 @@ class Service(SagaObject):
         self._lock = threading.Lock()
         self._known: dict[str, GridJob] = {}
         self._look_s = float("-inf")
+        self._changed = threading.Event()
 
     def create_job(self, description: Description) -> Job:
         """Return a job that has not begun. Raises BadParameter, NotThere."""
         return Job(self, description.clone())
 
-    def run_job(self, command: str, host: str = "") -> Job:
+    def run_job(self, command: str, host: str = "", interactive: bool = False) -> Job:
         """Run a command line, on a machine of that name if one is given."""
-        words = shlex.split(command)
-        description = Description(executable=words[0] if words else "", arguments=words[1:], candidate_hosts=[host] if host else [])
-        return self.create_job(description).run()
+        try:
+            program, *arguments = shlex.split(command)
+        except ValueError as error:
+            raise BadParameter(f"{command!r:.80} is no command line") from error
+        hosts = [host] if host else []
+        return self.create_job(Description(program, arguments, candidate_hosts=hosts, interactive=interactive)).run()
 
     def list(self) -> Sequence[str]:
         """Return the ids of all jobs that the grid knows."""
@@ -102,7 +117,9 @@ class Service(SagaObject):
     def look(self) -> dict[str, GridJob]:
         """Return what the grid knows of all jobs, at most LOOK_S old."""
         with self._lock:
-            if time.monotonic() >= self._look_s + LOOK_S:
+            if self._changed.is_set() or time.monotonic() >= self._look_s + LOOK_S:
+                self._changed.clear()
+                self._look_s = float("-inf")  # in case that the look fails
                 with _grid():
                     self._known = self.jobs.look()
                 self._look_s = time.monotonic()
@@ -110,8 +127,7 @@ class Service(SagaObject):
 
     def forget(self) -> None:
         """Look anew next time: something was changed from here."""
-        with self._lock:
-            self._look_s = float("-inf")
+        self._changed.set()
 
     def close(self) -> None:
         """Nothing is kept open."""
@@ -136,9 +152,12 @@ class Job(Attributes):
     def __init__(self, service: Service, description: Description | None, native_id: str = "") -> None:
         self.service = service
         self._description = description
-        self._wanted = description and wanted(description, service.reaches)
+        self._wanted = wanted(description, service.reaches) if description else None
         """Relative local files are those of the folder in which the job was created."""
         self._grid_id = native_id
+        self._starting = threading.Lock()
+        """Is taken by the one call of `run` that counts, and released only if that fails."""
+        self._connection: Connection | None = None
         self._watchers: dict[threading.Thread, threading.Event] = {}
 
     @property
@@ -163,8 +182,7 @@ class Job(Attributes):
     @property
     def state_detail(self) -> str:
         """The same in the grid's own word, and why."""
-        known = self._known()
-        return f"{known.state}: {known.reason}" if known.reason else str(known.state)
+        return str(self.get_metric("job.state_detail"))
 
     @property
     def exit_code(self) -> int | None:
@@ -193,8 +211,12 @@ class Job(Attributes):
 
     @property
     def execution_hosts(self) -> list[str]:
-        """The machine it runs on."""
-        return [node] if (node := self._known().node) else []
+        """The machines that it runs on, in the order of its processes."""
+        known = self._known()
+        is_parallel = LABEL_NOTE in known.notes or known.id in known.part_of
+        parts = [one for one in self.service.look().values() if known.id in one.part_of] if is_parallel else []
+        by_number = {one.part or 0: one.node for one in parts or [known] if one.node}  # the latest attempt comes last
+        return [by_number[number] for number in sorted(by_number)]
 
     @property
     def service_url(self) -> str:
@@ -207,11 +229,19 @@ class Job(Attributes):
         return (self._description and self._description.working_directory) or ""
 
     def run(self) -> Self:
-        """Submit it. It is durable when this returns."""
-        if self._grid_id or self._wanted is None:
+        """Submit it. It is durable when this returns; an interactive job has started."""
+        if self._wanted is None or not self._starting.acquire(blocking=False):
             raise IncorrectState("the job has begun already")
-        with _grid():
-            (submitted,) = self.service.jobs.submit(self._wanted)
+        try:
+            with _grid():
+                if self.description.interactive:
+                    self._connection = Connection(self.service.jobs, self._wanted)
+                    submitted = self._connection.job
+                else:
+                    (submitted,) = self.service.jobs.submit(self._wanted)
+        except BaseException:
+            self._starting.release()
+            raise
         self.service.forget()
         self._grid_id = submitted  # only now: a callback's thread must not look for it in an earlier listing
         return self
@@ -219,9 +249,9 @@ class Job(Attributes):
     def wait(self, timeout: float = FOREVER) -> bool:
         """Wait until it has ended, so many seconds or (below 0) for ever; tell whether it has."""
         with _grid():
-            ended = self.service.jobs.wait([self._begun()], None if timeout < 0 else timeout)
+            ended = timeout != 0 and self.service.jobs.wait([self._begun()], None if timeout < 0 else timeout)
         self.service.forget()
-        return ended
+        return ended or (timeout < LOOK_S and self._known().state.is_end)  # a short wait ends before `xos wait` has an answer
 
     def cancel(self, timeout: float = 5.0) -> None:
         """End it: it has so many seconds to do so by itself."""
@@ -230,7 +260,9 @@ class Job(Attributes):
         self.service.forget()
 
     def signal(self, number: int) -> None:
-        """Send a signal to all its processes."""
+        """Send a signal to all its processes. Raises NotThere for SIGUSR1 and SIGUSR2 if it has several hosts."""
+        if number in (SIGUSR1, SIGUSR2) and self._wanted and self._wanted.nodes > 1:  # only the launcher would get it
+            raise NotThere("this signal does not reach the processes of a job on several hosts", "notify them by a file or a topic")
         with _grid():
             self.service.jobs.send(number, [self._begun()])
         self.service.forget()
@@ -255,14 +287,24 @@ class Job(Attributes):
         self.service.forget()
 
     @property
-    def stdout(self) -> bytes:
-        """What it has written to standard output so far, if the description names no file for that."""
-        return self._output("output")[0]
+    def stdin(self) -> Pipe:
+        """The input of an interactive job; closing it ends that input. Raises IncorrectState for any other job."""
+        self._begun()
+        if self._connection is None:
+            raise IncorrectState(
+                "only an interactive job takes input from the program that has started it", "set `interactive` or `input`"
+            )
+        return self._connection.stdin
 
     @property
-    def stderr(self) -> bytes:
+    def stdout(self) -> bytes | Pipe:
+        """The output of an interactive job as a stream. Of another job, what it has written so far, if the description names no file for that."""
+        return self._connection.stdout if self._connection else self._output("output")[0]
+
+    @property
+    def stderr(self) -> bytes | Pipe:
         """The same for standard error."""
-        return self._output("error")[1]
+        return self._connection.stderr if self._connection else self._output("error")[1]
 
     def rethrow(self) -> None:
         """Raise why it failed, if it did."""
@@ -273,12 +315,19 @@ class Job(Attributes):
         """Return what callbacks can be for."""
         return [*METRICS]
 
+    def get_metric(self, metric: str) -> Any:
+        """Return the present value of a metric. Before the job has begun, only `job.state` has one. Raises NotThere."""
+        if metric not in METRICS:
+            raise NotThere(f"there is no metric {metric}", f"there are {', '.join(METRICS)}")
+        if not self._grid_id:
+            return State.NEW if metric == "job.state" else None
+        return METRICS[metric](self._known())
+
     def add_callback(self, metric: str, callback: Callback) -> threading.Thread:
         """Call `callback` at each change, in a thread of its own, until it returns False or the job has ended. Raises NotThere."""
-        if metric not in METRICS:
-            raise NotThere(f"there is no metric {metric}", f"there is {METRICS[0]}; `xos ps --json` has more")
-        removed = threading.Event()
-        known = None if self._grid_id else State.NEW
+        is_new = not self._grid_id
+        present = self.get_metric(metric)
+        removed, known = threading.Event(), present if is_new else None
         watching = threading.Thread(target=self._watch, args=[metric, callback, known, removed], name="SAGA callback", daemon=True)
         self._watchers[watching] = removed
         watching.start()
@@ -286,19 +335,21 @@ class Job(Attributes):
 
     def remove_callback(self, metric: str, cookie: threading.Thread) -> None:
         """Stop the calls of a callback; `cookie` is what `add_callback` returned. Raises BadParameter."""
-        if metric not in METRICS or cookie not in self._watchers:
+        if metric not in METRICS or (removed := self._watchers.pop(cookie, None)) is None:
             raise BadParameter(f"the job has no such callback for {metric}")
-        self._watchers.pop(cookie).set()
+        removed.set()
 
-    def _watch(self, metric: str, callback: Callback, last: State | None, removed: threading.Event) -> None:
-        while last is None or not last.is_end:
-            state = self.state
-            if last is State.NEW and state.is_end:  # it ran between two looks
-                state = State.RUNNING
-            if removed.is_set() or (state != last and not callback(self, metric, state)):
+    def _watch(self, metric: str, callback: Callback, last: Any, removed: threading.Event) -> None:
+        has_ended = False
+        while not has_ended:
+            known = self._known() if self._grid_id else None
+            value, has_ended = (METRICS[metric](known), known.state.is_end) if known else (last, False)
+            if last is State.NEW and has_ended:  # it ran between two looks
+                value, has_ended = State.RUNNING, False
+            if removed.is_set() or (value != last and not callback(self, metric, value)):
                 return
-            last = state
-            removed.wait(LOOK_S)
+            last = value
+            removed.wait(0 if has_ended else LOOK_S)
 
     def _output(self, name: str) -> tuple[bytes, bytes]:
         if self._description is not None and getattr(self._description, name):

@@ -85,17 +85,10 @@ class Seek(IntEnum):
 
 
 ABSENT: dict[str, str] = {
-    "replica": "XtreemFS keeps copies by itself",
-    "rpc": "use `xtreemos.futures`, which calls functions on the grid",
     "advert": "use `xtreemos.topics`",
     "sd": "use `xtreemos.xosaga.nodes`, which asks the machines themselves",
     "resource": "the grid chooses a machine for each job; say in the job's description what it needs",
     "cpr": "use `job.Job.checkpoint` and `xtreemos.xosaga.restart`",
-    "job.Job.get_stdin": "the input of a job is a file: set `input`",
-    "filesystem.File.read_p": "use seek and read",
-    "filesystem.File.write_p": "use seek and write",
-    "filesystem.File.size_p": "use seek and read",
-    "filesystem.File.modes_e": "there are no extended modes",
     "filesystem.File.read_e": "there are no extended modes",
     "filesystem.File.write_e": "there are no extended modes",
     "filesystem.File.size_e": "there are no extended modes",

@@ -20,14 +20,16 @@ _LAUNCHER = f"""\
 _each=$1 _script=${_PROCESS_VARIABLE} _number=1 _others=
 unset {_PROCESS_VARIABLE}
 shift
+trap : USR1 USR2
 while [ "$_number" -lt "$XOS_PROCESSES" ]; do
   if [ "$_number" -lt "$_each" ]; then XOS_PROCESS=$_number "$@" &
   else printf %s "$_script" | "$XOS_RSH" "p$((_number / _each))" "XOS_PROCESS=$_number exec sh" &
   fi
   _others="$_others $!" _number=$((_number + 1))
 done
-(XOS_PROCESS=0 exec "$@")
+(exec "$@")
 _code=$?
+trap '' USR1 USR2
 for _pid in $_others; do
   wait "$_pid"
   _other=$?
@@ -73,7 +75,7 @@ class Processes:
             return dict(env)
         shared = {**env, "XOS_PROCESSES": str(self.count)}
         exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in shared.items())
-        return {**shared, _PROCESS_VARIABLE: f"{{\n{exports}exec {shlex.join(argv)} </dev/null\n}}\n"}
+        return {**shared, "XOS_PROCESS": "0", _PROCESS_VARIABLE: f"{{\n{exports}exec {shlex.join(argv)} </dev/null\n}}\n"}
 
 
 def processes(variation: str, *, count: int | None, per_host: int | None, threads: int | None, cpus: float | None) -> Processes:

@@ -48,7 +48,7 @@ class Session(SagaObject):
     @property
     def vo(self) -> str | None:
         """The VO that commands are told; None: that of the last log-in."""
-        return self._contexts[0].user_vo or None if self._contexts else None
+        return next((context.user_vo or None for context in self._contexts[:1]), None)
 
     def add_context(self, context: Context) -> None:
         """Use a log-in. Raises AuthenticationFailed if there is none."""
@@ -57,9 +57,10 @@ class Session(SagaObject):
 
     def remove_context(self, context: Context) -> None:
         """Use it no more."""
-        if context not in self._contexts:
-            raise DoesNotExist("the session has no such context")
-        self._contexts.remove(context)
+        try:
+            self._contexts.remove(context)
+        except ValueError:
+            raise DoesNotExist("the session has no such context") from None
 
     def list_contexts(self) -> list[Context]:
         """Return the log-ins of this session. Raises AuthenticationFailed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import select
 import socket
 from enum import IntEnum, IntFlag
@@ -74,10 +75,10 @@ class Stream(SagaObject):
         try:
             data = self._open().recv(size)
         except OSError as error:
-            self.state = StreamState.DROPPED
+            self._drop()
             raise of_files(error) from error
         if not data:
-            self.state = StreamState.DROPPED
+            self._drop()
         return data
 
     def write(self, data: bytes) -> int:
@@ -85,16 +86,20 @@ class Stream(SagaObject):
         try:
             self._open().sendall(data)
         except OSError as error:
-            self.state = StreamState.DROPPED
+            self._drop()
             raise of_files(error) from error
         return len(data)
 
     def close(self, timeout: float = 0.0) -> None:
-        """End it. May be repeated."""
+        """End it, and the calls that wait on it. May be repeated."""
         del timeout
-        if self._socket is not None:
-            self._socket.close()
         self.state = StreamState.CLOSED
+        if self._socket is not None:
+            _close(self._socket)
+
+    def _drop(self) -> None:
+        if self.state == StreamState.OPEN:
+            self.state = StreamState.DROPPED
 
     def __enter__(self) -> Self:
         return self
@@ -135,13 +140,19 @@ class Service(SagaObject):
     def close(self, timeout: float = 0.0) -> None:
         """Take no more. May be repeated."""
         del timeout
-        self._listener.close()
+        _close(self._listener)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_error: object) -> None:
         self.close()
+
+
+def _close(connection: socket.socket) -> None:
+    """Close a socket. Only the shutdown wakes the threads that wait on it."""
+    with connection, contextlib.suppress(OSError):  # it is closed or disconnected already
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 def _place(url: Url) -> tuple[str, int]:

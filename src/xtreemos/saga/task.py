@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from xtreemos.saga.attributes import SagaObject
@@ -139,9 +139,9 @@ class TaskContainer(SagaObject):
 
     def get_task(self, task_id: str) -> Waitable:
         """Return the one that `add` gave this name."""
-        if task_id not in self._tasks:
+        if (task := self._tasks.get(task_id)) is None:
             raise DoesNotExist(f"there is no task {task_id}")
-        return self._tasks[task_id]
+        return task
 
     def add(self, task: Waitable) -> str:
         """Take one; return its name here."""
@@ -150,7 +150,10 @@ class TaskContainer(SagaObject):
 
     def remove(self, task: Waitable | str) -> Waitable:
         """Forget a task, given as itself or by the name from `add`, and return it. The task goes on."""
-        return self._tasks.pop(self.get_task(task if isinstance(task, str) else task.object_id).object_id)
+        task_id = task if isinstance(task, str) else task.object_id
+        if (removed := self._tasks.pop(task_id, None)) is None:
+            raise DoesNotExist(f"there is no task {task_id}")
+        return removed
 
     def run(self) -> None:
         """Begin with all."""
@@ -171,19 +174,21 @@ class TaskContainer(SagaObject):
         if isinstance(timeout, WaitMode):
             timeout, mode = FOREVER if isinstance(mode, WaitMode) else mode, timeout
         end_s = time.monotonic() + timeout if timeout >= 0 else float("inf")
-        tasks = self._some()
-        while not (ended := self._ended(tasks, WaitMode(int(mode)))):
+        while not (ended := self._take_ended(WaitMode(int(mode)))):
             if time.monotonic() >= end_s:
                 raise Timeout(f"not ended within {timeout:g} s")
             threading.Event().wait(LOOK_S)
-        del self._tasks[ended.object_id]
         return ended
 
-    def _ended(self, tasks: Iterable[Waitable], mode: WaitMode) -> Waitable | None:
+    def _take_ended(self, mode: WaitMode) -> Waitable | None:
+        """Other threads may add and take tasks meanwhile. Each task goes to one of them, because `pop` is atomic."""
+        tasks = self._some()
         ends = [task for task in tasks if task.state.is_end]
-        return ends[0] if ends and (mode == WaitMode.ANY or len(ends) == len(self._tasks)) else None
+        if mode == WaitMode.ALL and len(ends) < len(tasks):
+            return None
+        return next((task for task in ends if self._tasks.pop(task.object_id, None) is not None), None)
 
     def _some(self) -> list[Waitable]:
-        if not self._tasks:
+        if not (tasks := self.tasks):
             raise DoesNotExist("the container is empty")
-        return self.tasks
+        return tasks

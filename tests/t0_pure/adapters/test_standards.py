@@ -161,6 +161,20 @@ def test_what_a_description_of_radical_saga_does(attributes, code, files, tmp_pa
     assert (done.returncode, {name: (tmp_path / name).read_text() for name in files}) == (code, files)
 
 
+def test_the_processes_of_radical_saga_share_the_output_file():
+    given = {
+        "Executable": "fit",
+        "Output": "out",
+        "WorkingDirectory": "w",
+        "NumberOfProcesses": 2,
+        "FileTransfer": ["a < out"],
+        "Cleanup": True,
+    }
+    found = words.description(given)
+    assert (found.arguments, found.output, found.working_directory) == (["-c", "fit"], "out", "w")
+    assert (found.number_of_processes, found.file_transfer, found.cleanup) == (2, ["a < out"], "True")
+
+
 def test_radical_saga_counts_minutes():
     found = words.description({"Executable": "/bin/fit", "WallTimeLimit": 2, "TotalCPUCount": 3, "TotalPhysicalMemory": 100})
     assert (found.name, found.wall_time_limit, found.total_cpu_count, found.total_physical_memory) == ("fit", 120, 3, 100)

@@ -64,6 +64,7 @@ def test_every_state_of_a_job_has_a_word():
             {"SPMDVariation": "http://www.ogf.org/jsdl/2007/02/jsdl-spmd/MPI", "TotalCPUCount": "4", "ProcessesPerHost": "2"},
             {"argv": ["mpirun", "-n", "4", "-host", "p0:2,p1:2", "fit"], "nodes": 2, "cpus": 2},
         ),
+        ({"Interactive": "True", "Input": "in", "Output": "out"}, {"stdin": None, "stdout": None}),
         ({"JobStartTime": "1800000000"}, {"begin_at": 1800000000}),
         ({"CandidateHosts": ["n1", "n2"]}, {"where": "(node==n1 or node==n2)"}),
         (
@@ -85,7 +86,7 @@ def test_a_description_becomes_a_job(said, fields):
     ("fields", "error"),
     [
         ({"executable": ""}, saga.BadParameter),
-        ({"interactive": True}, saga.NotImplemented),
+        ({"interactive": True, "job_start_time": 1}, saga.BadParameter),
         ({"spmd_variation": "PVM"}, saga.NotImplemented),
         ({"number_of_processes": 2.5}, saga.BadParameter),
         ({"number_of_processes": 5000}, saga.BadParameter),
@@ -205,8 +206,8 @@ def test_urls_of_jobs_and_their_parts():
 
 
 def test_what_is_absent_says_so_and_stands_on_the_page():
-    with pytest.raises(saga.NotImplemented, match="which calls functions on the grid"):
-        saga.rpc  # noqa: B018
+    with pytest.raises(saga.NotImplemented, match="topics"):
+        saga.advert  # noqa: B018
     rows = {name: text for names, text in re.findall(r"^\| `([\w.` ]+)` \| (.+) \|$", PAGE, re.MULTILINE) for name in names.split("` `")}
     assert {name: text for name, text in rows.items() if name in ABSENT} == ABSENT
     for name in (name.split(".") for name in ABSENT if "." in name):

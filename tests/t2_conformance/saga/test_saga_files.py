@@ -29,8 +29,8 @@ def test_a_file_is_read_and_written_in_pieces(folder):
         assert file.write("xyz") == 3
         file.seek(0)
         assert file.read_v([1, 2]) == [b"0", b"12"]
-        with pytest.raises(saga.NotImplemented, match="use seek and read"):
-            file.read_p("0-3")
+        with pytest.raises(saga.NotImplemented, match="no extended modes"):
+            file.read_e("JPEG.crop", "")
     with pytest.raises(saga.IncorrectState):
         file.read()
     assert folder.size("a") == 11
@@ -287,3 +287,72 @@ def test_a_pattern_is_matched_in_the_folder_in_which_the_call_acts(top):
         (top / name).touch()
     opened(".").remove("short/../*.tmp")
     assert sorted(str(path.relative_to(top)) for path in top.rglob("*.tmp")) == ["t/one.tmp", "t/other.tmp"]
+
+
+def test_patterns_select_bytes(folder):
+    with folder.open("a", saga.READWRITE) as file:
+        assert (file.size_p("(1,2,4,9)"), file.read_p("(1, 2, 4, 9)"), file.modes_e()) == (18, b"12569", [])
+        assert file.read_p("(0,2,5,2,(0,0,2,2))") == b"0257"
+        assert (file.write_p("(0,2,5,2,(0,0,2,2))", b"abcd"), file.read()) == (4, b"a1b34c6d89")
+        for pattern in (
+            "",
+            "(2,1,4,1)",
+            "(0,3,2,2)",
+            "(0,1,2,0)",
+            "(0,1,4,2,(0,2,3,1))",
+            "(0,0,1,1," * 999 + "(0,0,1,1" + ")" * 1000,
+        ):
+            with pytest.raises(saga.BadParameter):
+                file.read_p(pattern)
+        with pytest.raises(saga.BadParameter):
+            file.write_p("(0,1,2,1)", b"abc")
+    with folder.open("a", saga.WRITE | saga.APPEND) as file, pytest.raises(saga.IncorrectState):
+        file.write_p("(0,0,1,1)", b"x")
+
+
+def test_a_logical_file_keeps_its_locations(tmp_path, folder):
+    catalogue = saga.replica.LogicalDirectory(tmp_path)
+    file, here = catalogue.open("logical", saga.CREATE | saga.READWRITE), f"file://localhost{tmp_path}"
+    file.add_location("gsiftp://far/a")
+    with pytest.raises(saga.IncorrectState):
+        file.replicate("copy")
+    file.add_location("a")
+    file.add_location(f"{here}/a")
+    file.replicate("copy")
+    file.update_location("gsiftp://far/a", "gsiftp://near/a")
+    file.remove_location("a")
+    assert names(catalogue.open("logical").list_locations()) == [f"{here}/copy", "gsiftp://near/a"]
+    assert folder.open("copy").read() == folder.open("a").read()
+    for error, call, *arguments in [
+        (saga.AlreadyExists, file.replicate, "a"),
+        (saga.AlreadyExists, file.update_location, "copy", "gsiftp://near/a"),
+        (saga.DoesNotExist, file.remove_location, "a"),
+        (saga.DoesNotExist, catalogue.open, "nosuch"),
+        (saga.BadParameter, file.replicate, "inner"),
+        (saga.BadParameter, catalogue.open, "inner"),
+        (saga.IncorrectState, catalogue.open("a").replicate),
+        (saga.NotImplemented, file.replicate, "xos://n2@demo/files/data/a"),
+    ]:
+        with pytest.raises(error):
+            call(*arguments)
+
+
+def test_logical_files_are_found_by_their_metadata(tmp_path, folder):
+    catalogue = saga.replica.LogicalDirectory(folder.url)
+    (tmp_path / "dangling").symlink_to("nosuch")
+    first, second = catalogue.open("a"), catalogue.open_dir("inner").open("b.txt")
+    first.set_attribute("run", "17")
+    second.set_attribute("run", "18")
+    second.set_vector_attribute("tags", ["raw", "good"])
+    assert (second.list_attributes(), second.get_vector_attribute("tags")) == (["run", "tags"], ["raw", "good"])
+    assert names(catalogue.find("*", ["run=1*"])) == ["a", "inner/b.txt"]
+    assert names(catalogue.find("*", ["run", "tags=good"])) == ["inner/b.txt"]
+    first.remove_attribute("run")
+    for error, call, *arguments in [
+        (saga.DoesNotExist, first.get_attribute, "run"),
+        (saga.DoesNotExist, first.remove_attribute, "run"),
+        (saga.IncorrectState, second.set_attribute, "tags", "x"),
+        (saga.BadParameter, first.set_attribute, "", "x"),
+    ]:
+        with pytest.raises(error):
+            call(*arguments)

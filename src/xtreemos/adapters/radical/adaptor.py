@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -128,6 +129,11 @@ class Service(cpi.Service):  # type: ignore[misc]
         return [job.state for job in jobs]
 
 
+def _text(output: object) -> str:
+    assert isinstance(output, bytes)  # the adaptor has no interactive jobs
+    return output.decode(errors="replace")
+
+
 def _attribute(name: str) -> Any:
     """Make the method that tells an attribute of our job; before the job has begun it has none."""
 
@@ -185,14 +191,16 @@ class Job(cpi.Job):  # type: ignore[misc]
 
     @_called
     def get_stdout(self) -> str:
-        return self.ours.stdout.decode(errors="replace")
+        return _text(self.ours.stdout)
 
     @_called
     def get_stderr(self) -> str:
-        return self.ours.stderr.decode(errors="replace")
+        return _text(self.ours.stderr)
 
     @_called
     def run(self) -> None:
+        if (folder := self.ours.working_directory) and self._service.ours.reaches(os.path.realpath(folder)):
+            saga.filesystem.Directory(folder, saga.CREATEPARENTS)
         self.ours.run()
         self._service.watched[self] = self.get_api()
 

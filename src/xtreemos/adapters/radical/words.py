@@ -10,16 +10,34 @@ from xtreemos.saga.description import Description, environment
 
 ATTRIBUTES = (
     "Name", "Executable", "Arguments", "Environment", "PreExec", "PostExec", "WorkingDirectory", "Input", "Output", "Error", "WallTimeLimit",
-    "TotalCPUCount", "ThreadsPerProcess", "NumberOfProcesses", "TotalPhysicalMemory", "CandidateHosts", "Queue", "Project", "JobContact",
+    "TotalCPUCount", "ThreadsPerProcess", "NumberOfProcesses", "TotalPhysicalMemory", "CandidateHosts", "ProcessesPerHost", "SPMDVariation",
+    "FileTransfer", "Cleanup", "JobStartTime", "Queue", "Project", "JobContact",
 )  # fmt: skip
 """What a description may have; radical.saga refuses the others by itself. The last three have no effect."""
+_PLACES = ("WorkingDirectory", "Input", "Output", "Error")
+
+
+def is_launched(given: Mapping[str, Any]) -> bool:
+    """Tell whether staging or a launcher surrounds the command line. Then the job as a whole enters its folder and opens its files."""
+    has_several = max(given.get("NumberOfProcesses") or 1, given.get("ProcessesPerHost") or 1) > 1
+    return has_several or bool(given.get("SPMDVariation") or given.get("FileTransfer"))
 
 
 def description(given: Mapping[str, Any]) -> Description:
     """Return what the attributes of a description mean. In radical.saga the time limit is minutes."""
+    around = {name: given.get(name) or "" for name in _PLACES} if is_launched(given) else {}
     return Description(
         executable="sh",
-        arguments=["-c", _script(given)],
+        arguments=["-c", _script({name: value for name, value in given.items() if name not in around})],
+        working_directory=around.get("WorkingDirectory", ""),
+        input=around.get("Input", ""),
+        output=around.get("Output", ""),
+        error=around.get("Error", ""),
+        spmd_variation=given.get("SPMDVariation") or "",
+        processes_per_host=given.get("ProcessesPerHost"),
+        file_transfer=list(given.get("FileTransfer") or []),
+        cleanup=str(bool(given.get("Cleanup"))),
+        job_start_time=given.get("JobStartTime"),
         name=str(given.get("Name") or given["Executable"].rpartition("/")[2]),
         environment=environment(given.get("Environment") or {}),
         total_cpu_count=given.get("TotalCPUCount"),

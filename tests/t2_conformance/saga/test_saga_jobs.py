@@ -1,0 +1,170 @@
+"""The scripts of SAGA's jobs under a real shell, and SAGA's objects under several threads. No grid is needed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kits.grid import WAIT_S
+from xtreemos import saga
+from xtreemos.errors import TryLater
+from xtreemos.jobs import model
+from xtreemos.jobs.script import script
+from xtreemos.saga.description import Description, wanted
+
+RSH = '#!/bin/sh\nexec env -i PATH="$PATH" HOST="$1" sh -c "$2"\n'
+"""Another part has none of the variables that the job's script has set."""
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Run a description's script in the folder `work`; the submitter is in its parent."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "work").mkdir()
+    (tmp_path / "rsh").write_text(RSH)
+    (tmp_path / "rsh").chmod(0o755)
+    env = {"PATH": os.defpath, "XOS_JOB": "jabc", "XOS_RSH": f"{tmp_path}/rsh", "HOST": "p0", "XOS_PERSONAL_JOB": str(tmp_path)}
+
+    def run(command, *, folder="work", **fields):
+        job = wanted(Description(**{"executable": "sh", "arguments": ["-c", command], **fields}), lambda _path: True)
+        text = script(job, is_personal=True)
+        return subprocess.run(["sh", "-s"], input=text, env=env, cwd=folder, capture_output=True, text=True, check=False)
+
+    return run
+
+
+def test_processes_fill_the_hosts_and_all_get_the_variables(run):
+    command = 'echo "$XOS_PROCESS/$XOS_PROCESSES $HOST $A $OMP_NUM_THREADS"; exit $((XOS_PROCESS / 2 * XOS_PROCESS))'
+    done = run(command, number_of_processes=5, processes_per_host=2, threads_per_process=3, environment={"A": "$(x) '"})
+    assert sorted(done.stdout.splitlines()) == [f"{number}/5 p{number // 2} $(x) ' 3" for number in range(5)]
+    assert done.returncode == 2
+
+
+@pytest.mark.parametrize(("cleanup", "left"), [("True", []), ("Default", ["data", "out"])])
+def test_the_four_operators_stage_once_around_all_processes(run, tmp_path, cleanup, left):
+    for name, text in {"a #1": "a", "new": "old", "log": "old", "work/data": "old"}.items():
+        (tmp_path / name).write_text(text)
+    directives = ["new < out", f"file://localhost{tmp_path}/log<<out", "a #1 > data", "a #1 >> ./data"]
+    done = run("cat data", number_of_processes=2, output="out", file_transfer=directives, cleanup=cleanup)
+    assert (done.returncode, (tmp_path / "new").read_text(), (tmp_path / "log").read_text()) == (0, "aaaa", "oldaaaa")
+    assert sorted(os.listdir("work")) == left
+
+
+def test_cleanup_spares_a_file_that_is_its_own_source_or_target(run, tmp_path):
+    (tmp_path / "in").write_text("a")
+    (tmp_path / "in").chmod(0o600)
+    assert run("cp in out", folder=".", file_transfer=["in > in", "out < out"], cleanup="True").returncode == 0
+    assert ((tmp_path / "in").stat().st_mode & 0o777, (tmp_path / "out").read_text()) == (0o600, "a")
+
+
+def test_a_staged_program_runs_and_a_missing_file_fails_the_job(run, tmp_path):
+    (tmp_path / "source").write_text("#!/bin/sh\necho ran\n")
+    assert run("", executable="fit", number_of_processes=2, file_transfer=["source > fit"]).stdout == "ran\nran\n"
+    done = run("echo ran", file_transfer=["nosuch > in"])
+    assert (done.returncode, done.stdout, "in could not be staged from" in done.stderr) == (74, "", True)
+
+
+class SlowJobs:
+    """In place of `xtreemos.jobs.Jobs`: one job, whose submission and end the test decides."""
+
+    def __init__(self, _vo):
+        self.entered, self.submitted, self.ended = threading.Semaphore(0), threading.Event(), threading.Event()
+        self.refusals, self.count = [], 0
+
+    def submit(self, _wanted):
+        if self.refusals:
+            raise self.refusals.pop()
+        self.entered.release()
+        assert self.submitted.wait(WAIT_S)
+        self.count += 1
+        return ["j1"]
+
+    def look(self):
+        state = model.State.DONE if self.ended.is_set() else model.State.RUNNING
+        return {"j1": model.Job("j1", state, model.Label("saga", "x"), cpu_s=2.5 * self.ended.is_set())}
+
+    def wait(self, _jobs, _timeout_s):
+        self.entered.release()
+        return self.ended.wait(WAIT_S)
+
+    def cancel(self, _jobs, _grace_s):
+        self.ended.set()
+
+
+def test_a_job_is_submitted_once_and_a_waiting_call_blocks_no_other(monkeypatch):
+    monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
+    job = saga.job.Service().create_job(Description("true"))
+    jobs, heard = job.service.jobs, []
+    watching = job.add_callback("job.cpu_time", lambda _job, _metric, value: heard.append(value) or True)
+    jobs.refusals.append(TryLater("busy"))
+    with pytest.raises(saga.NoSuccess):
+        job.run()
+    running = saga.Task(job.run).run()
+    assert jobs.entered.acquire(timeout=WAIT_S)
+    with pytest.raises(saga.IncorrectState):
+        job.run()
+    jobs.submitted.set()
+    running.get_result()
+    waiting = saga.Task(job.wait).run()
+    assert jobs.entered.acquire(timeout=WAIT_S)
+    assert (job.state, job.wait(0), jobs.count) == (saga.RUNNING, False, 1)
+    job.cancel()
+    assert (waiting.result, job.wait(0)) == (True, True)
+    watching.join(WAIT_S)
+    assert heard[-1] == 2
+
+
+def test_a_signal_that_would_get_lost_is_refused(monkeypatch):
+    monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
+    with pytest.raises(saga.NotImplemented):
+        saga.job.Service().create_job(Description("true", number_of_processes=2)).signal(signal.SIGUSR1)
+
+
+def test_threads_that_wait_on_one_container_get_different_tasks():
+    together = threading.Barrier(2, timeout=WAIT_S)
+
+    class Ended(saga.SagaObject):
+        """Both threads have listed the tasks before either takes one."""
+
+        @property
+        def state(self):
+            together.wait()
+            return saga.DONE
+
+    container, tasks = saga.TaskContainer(), {Ended(), Ended()}
+    for task in tasks:
+        container.add(task)
+    with ThreadPoolExecutor(2) as pool:
+        assert set(pool.map(container.wait, [saga.ANY] * 2)) == tasks
+
+
+def test_closing_ends_the_calls_that_wait_on_a_stream():
+    with saga.stream.Service() as service, saga.stream.Stream(service.url).connect() as near, service.serve() as far:
+        reading, serving = saga.Task(near.read).run(), saga.Task(service.serve).run()
+        assert near.write(b"a") == len(far.read())
+        assert not reading.wait(0.1)
+        near.close()
+        service.close()
+        assert (reading.wait(WAIT_S), serving.wait(WAIT_S), serving.state) == (True, True, saga.FAILED)
+        assert near.state == saga.stream.StreamState.CLOSED
+
+
+def test_bad_handles_and_parameters_of_rpc_start_no_worker():
+    for url, error in [
+        ("http://n1/math.sqrt", saga.IncorrectURL),
+        ("sqrt", saga.BadParameter),
+        ("gridrpc://a'b/a.b", saga.BadParameter),
+    ]:
+        with pytest.raises(error):
+            saga.rpc.RPC(url)
+    with saga.rpc.RPC("math.sqrt") as handle:
+        for parameters in ([4], saga.rpc.Parameter(4), [saga.rpc.Parameter(4, 9)]):
+            with pytest.raises(saga.BadParameter):
+                handle.call(parameters)
+    with pytest.raises(saga.IncorrectState):
+        handle.call([])
