@@ -133,6 +133,7 @@ nav:
           - Resource selection between sites: protocols/selection.md
           - Topics: protocols/topics.md
           - Groups: protocols/groups.md
+          - The bridge for C and Java: protocols/bridge.md
       - Protocols of the file system:
           - Files: protocols/files.md
           - Leases: protocols/leases.md

@@ -1,4 +1,4 @@
-"""The half of libdrmaa.so that knows jobs: `xos batch drmaa`, started by the library (native/drmaa/drmaa.c) for one session of one program.
+"""The half of libdrmaa.so that knows jobs. The library (native/drmaa/drmaa.c) calls it through the bridge, for one session of one program.
 
 `Session.answer` takes a request and returns the answer, both lists of texts: the first of an answer is an error code of DRMAA 1.0 (GFD.133), the second
 its text. Jobs are called as in Grid Engine, `NUMBER` and `NUMBER.TASK`, and native specifications are its options, or Slurm's if they begin with `--`.
@@ -7,21 +7,22 @@ its text. Jobs are called as in Grid Engine, `NUMBER` and `NUMBER.TASK`, and nat
 from __future__ import annotations
 
 import functools
+import math
 import os
 import re
 import shlex
 import signal
-import struct
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, BinaryIO
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 from xtreemos.adapters.batch import gridengine, slurm
 from xtreemos.adapters.batch.resources import resources_of
 from xtreemos.adapters.batch.slurm_options import SBATCH
 from xtreemos.adapters.batch.words import clock_s, file_word
+from xtreemos.adapters.bridge import wire
 from xtreemos.errors import EXIT_PERMISSION, EXIT_TRY_LATER, EXIT_UNREACHABLE, EXIT_USAGE, UsageError, XosError
 from xtreemos.foundation import signals
 from xtreemos.jobs.client import Jobs
@@ -148,12 +149,24 @@ class Session:
         self._jobs: Jobs
         self._left: dict[str, None] = {}
         self._reaped: set[str] = set()
+        self._lock = threading.Lock()  # for the two above: requests run at the same time
 
     def answer(self, request: Sequence[str]) -> list[str]:
         """Do what a message asks for."""
         verb, *words = request
+        verbs: dict[str, Callable[..., list[str]]] = {
+            "init": self._init,
+            "exit": _done,
+            "run": self._run,
+            "ps": self._ps,
+            "control": self._control,
+            "synchronize": self._synchronize,
+            "wait": self._wait,
+        }
+        if verb not in verbs:
+            return [str(INTERNAL_ERROR), f"DRMAA has no request {verb!r}"]
         try:
-            return getattr(self, f"_{verb}")(*words)  # type: ignore[no-any-return]
+            return verbs[verb](*words)
         except XosError as error:
             return [str(CODES.get(error.exit_code, INTERNAL_ERROR)), error.line()]
 
@@ -161,9 +174,6 @@ class Session:
         """`contact`: `xos`, or `xos:VO`."""
         self._jobs = Jobs(contact.partition(":")[2] or None)
         self._jobs.look()  # says so if nobody is logged in
-        return _done()
-
-    def _exit(self) -> list[str]:
         return _done()
 
     def _run(self, tasks: str, *words: str) -> list[str]:
@@ -174,17 +184,20 @@ class Session:
             at += 2 + count
         order = wanted(given, tasks, os.getcwd(), os.path.expanduser("~"))
         jobs = self._jobs.submit_jobs(order)
-        self._left |= dict.fromkeys(job.id for job in jobs)
+        with self._lock:
+            self._left |= dict.fromkeys(job.id for job in jobs)
         return _done(*map(name_of, jobs))
 
     def _find(self, names: Iterable[str]) -> list[Job]:
         """Return the jobs of these names, in the order in which they ended; those that are not known are left out."""
+        with self._lock:
+            left = [*self._left]
         known = self._jobs.look()
         found: dict[str, Job] = {}
         for name in names:
             number, _, task = name.partition(".")
             if name in (ALL, ANY):
-                found |= {one: known[one] for one in self._left if one in known}
+                found |= {one: known[one] for one in left if one in known}
             elif number.isdigit() and (not task or task.isdigit()):
                 found |= {job.id: job for job in chosen(known.values(), int(number), int(task) if task else None)}
         return sorted((job for job in found.values() if job.id not in self._reaped), key=lambda job: job.ended_at or float("inf"))
@@ -216,36 +229,44 @@ class Session:
             self._jobs.release([job.id for job in found])
         return _done()
 
-    def _synchronize(self, slice_ms: str, dispose: str, *names: str) -> list[str]:
-        for found in self._looks(slice_ms, names):
+    def _synchronize(self, timeout_ms: str, dispose: str, *names: str) -> list[str]:
+        for found in self._looks(timeout_ms, names):
             if all(job.state.is_end for job in found):
                 if dispose != "0":
                     self._reap(found)
                 return _done()
         return _not_yet()
 
-    def _wait(self, slice_ms: str, name: str) -> list[str]:
-        for found in self._looks(slice_ms, [name]):
+    def _wait(self, timeout_ms: str, name: str) -> list[str]:
+        for found in self._looks(timeout_ms, [name]):
             if not found:
                 return _no_job(name)
-            if found[0].state.is_end:
-                self._reap(found[:1])
-                return _done(name_of(found[0]), str(stat_of(found[0])), *usage_of(found[0]))
+            for job in found:
+                if job.state.is_end and self._reap([job]):
+                    return _done(name_of(job), str(stat_of(job)), *usage_of(job))
+                if name not in (ALL, ANY):
+                    break
         return _not_yet()
 
-    def _looks(self, slice_ms: str, names: Sequence[str]) -> Iterable[list[Job]]:
-        """Look at jobs again and again for so long, once at least."""
-        end_s, pause = time.monotonic() + int(slice_ms) / 1000, threading.Event()
+    def _looks(self, timeout_ms: str, names: Sequence[str]) -> Iterable[list[Job]]:
+        """Look at jobs again and again for so long, once at least; below 0 for ever."""
+        end_s = math.inf if int(timeout_ms) < 0 else time.monotonic() + int(timeout_ms) / 1000
+        pause = threading.Event()
         while True:
             yield self._find(names)
             if time.monotonic() >= end_s:
                 return
             pause.wait(min(LOOK_S, max(0.0, end_s - time.monotonic())))
 
-    def _reap(self, jobs: Iterable[Job]) -> None:
-        for job in jobs:
-            self._left.pop(job.id, None)
-            self._reaped.add(job.id)
+    def _reap(self, jobs: Iterable[Job]) -> bool:
+        """Forget jobs; tell whether no other thread was quicker."""
+        ids = {job.id for job in jobs}
+        with self._lock:
+            is_first = self._reaped.isdisjoint(ids)
+            self._reaped |= ids
+            for one in ids:
+                self._left.pop(one, None)
+        return is_first
 
 
 def _done(*values: str) -> list[str]:
@@ -260,28 +281,10 @@ def _not_yet() -> list[str]:
     return [str(TIMEOUT), ""]
 
 
-def read(source: BinaryIO) -> list[str] | None:
-    """Read a message; None at the end."""
-
-    def number() -> int | None:
-        raw = source.read(4)
-        return int(struct.unpack("!I", raw)[0]) if len(raw) == 4 else None
-
-    count = number()
-    return None if count is None else [source.read(number() or 0).decode(errors="surrogateescape") for _ in range(count)]
-
-
-def write(target: BinaryIO, texts: Sequence[str]) -> None:
-    """Write a message."""
-    raw = [text.encode(errors="surrogateescape") for text in texts]
-    target.write(struct.pack("!I", len(raw)) + b"".join(struct.pack("!I", len(one)) + one for one in raw))
-    target.flush()
-
-
 def main() -> int:
-    """Answer until the program ends."""
+    """`xos batch drmaa`, which the library of releases up to 0.4 starts: one session without ids or handles, and one request at a time."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the program's
-    session, source, target = Session(), sys.stdin.buffer, sys.stdout.buffer
-    while (request := read(source)) is not None:
-        write(target, session.answer(request))
+    session = Session()
+    while (request := wire.read(sys.stdin.buffer)) is not None:
+        wire.write(sys.stdout.buffer, [*map(wire.field_of, session.answer([*map(wire.text_of, request)]))])
     return 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -85,14 +84,6 @@ def test_a_session_waits_for_each_job_once():
     assert session.answer(["wait", "0", drmaa.ANY])[:4] == ["0", "", name, str(0x103)]
     assert session.answer(["wait", "0", name])[0] == session.answer(["wait", "0", drmaa.ANY])[0] == "18"
     assert session.answer(["control", name, "2"])[0] == "18"
-
-
-def test_messages_are_read_as_they_were_written():
-    pipe = io.BytesIO()
-    drmaa.write(pipe, ["run", "", "a\nb ä\udcff"])
-    pipe.seek(0)
-    assert drmaa.read(pipe) == ["run", "", "a\nb ä\udcff"]
-    assert drmaa.read(pipe) is None
 
 
 def spec(**changes):
