@@ -379,6 +379,10 @@ GRID_ENGINE: Final[dict[str, Callable[[Call], int]]] = {
 
 
 def _run(name: str, words: Sequence[str], commands: dict[str, Callable[[Call], int]], vo: str | None) -> int:
+    if name == "bridge":
+        from xtreemos.adapters.bridge import server
+
+        server.main()
     if name == "drmaa":
         from xtreemos.adapters import drmaa
 

@@ -69,5 +69,5 @@ def test_programs_in_jobs_can_use_topics_groups_and_batch_commands(tmp_path):
     assert subprocess.run(
         batch, check=True, capture_output=True, env={"PATH": "/usr/bin:/bin:" + os.path.dirname(sys.executable)}
     ).stdout
-    lazy = "import xtreemos.adapters.drmaa, xtreemos.aem.scheduling.lookahead"
+    lazy = "import xtreemos.adapters.bridge.server, xtreemos.aem.scheduling.lookahead"
     subprocess.run([sys.executable, "-I", "-S", "-B", "-c", f"{program}; {lazy}"], check=True)
