@@ -19,6 +19,7 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.paths import is_everywhere as is_everywhere  # noqa: PLC0414  # others import it from here
 from xtreemos.foundation.words import bytes_of
 from xtreemos.images.model import VO_VOLUME, ImageRef, volume_of
 from xtreemos.names import (
@@ -38,7 +39,6 @@ from xtreemos.names import (
     check_within,
     task_id,
     task_index,
-    unix_name,
 )
 from xtreemos.names import CPUS_MAX as CPUS_MAX  # noqa: PLC0414  # for importers
 from xtreemos.names import PARTS_MAX as PARTS_MAX  # noqa: PLC0414
@@ -572,11 +572,6 @@ def from_wire(wire: Any) -> JobSpec:
 def both(where: str | None, more: str) -> str:
     """Return the query for nodes that match `where`, if there is any, and `more`."""
     return f"({where}) and {more}" if where else more
-
-
-def is_everywhere(path: str, user: str, vo: str) -> bool:
-    """Tell whether a path is in the user's home or in a volume of the VO, and so the same on every node."""
-    return f"{path}/".startswith((f"/home/{unix_name(user, vo)}/", f"{GRID_FILES}/{vo}/"))
 
 
 def isolated_scope(volume: str, user: str) -> filescope.Scope:

@@ -60,6 +60,13 @@ def standby_ports(place: int, vos: int) -> range:
 
 
 @lru_cache(maxsize=1024)
+def is_everywhere(path: str, user: str, vo: str) -> bool:
+    """Tell whether a path is in the user's home or in a volume of the VO, and so the same on every node."""
+    from xtreemos.names import unix_name  # only here: every command imports this module
+
+    return f"{path}/".startswith((f"/home/{unix_name(user, vo)}/", f"{GRID_FILES}/{vo}/"))
+
+
 def below(folder: Path, *names: str) -> Path:
     """Join a path that every start of a job needs. pathlib would parse and format it each time."""
     return folder.joinpath(*names)

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from xtreemos.aem import jsdl
-from xtreemos.aem.jobspec import PARTS_MAX
 from xtreemos.foundation.demands import BadArgument
 from xtreemos.jobs.client import LABEL_CHARS_MAX
 from xtreemos.jobs.script import Wanted
+from xtreemos.names import PARTS_MAX
 from xtreemos.saga.attributes import Attributes
 from xtreemos.saga.errors import BadParameter
 from xtreemos.saga.processes import Processes, processes

@@ -14,10 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from signal import SIGUSR1, SIGUSR2
 from typing import Any, ClassVar, Self
 
-from xtreemos.aem.jobspec import is_everywhere
 from xtreemos.errors import XosError
 from xtreemos.foundation import signals
-from xtreemos.foundation.paths import is_personal_session
+from xtreemos.foundation.paths import is_everywhere, is_personal_session
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import LABEL_NOTE
 from xtreemos.jobs.model import Job as GridJob
