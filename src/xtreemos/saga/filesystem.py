@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import stat
 import threading
 from collections.abc import Iterator, Sequence
 
@@ -114,7 +115,8 @@ class File(namespace.Entry):
     def close(self, timeout: float = 0.0) -> None:
         """Bring what was written to the disks of the volume, and close it. May be repeated."""
         with self._closing, namespace.files():
-            if not self._file.closed and self._file.writable():
+            # Pipes and devices refuse fsync.
+            if not self._file.closed and self._file.writable() and stat.S_ISREG(os.fstat(self._file.fileno()).st_mode):
                 os.fsync(self._file.fileno())
             self._file.close()
         super().close(timeout)

@@ -289,6 +289,13 @@ def test_a_pattern_is_matched_in_the_folder_in_which_the_call_acts(top):
     assert sorted(str(path.relative_to(top)) for path in top.rglob("*.tmp")) == ["t/one.tmp", "t/other.tmp"]
 
 
+def test_a_device_that_cannot_be_synced_is_closed():
+    with saga.filesystem.File(os.devnull, saga.WRITE) as file:
+        assert file.write("x") == 1
+    with pytest.raises(saga.IncorrectState):
+        file.write("x")
+
+
 def test_patterns_select_bytes(folder):
     with folder.open("a", saga.READWRITE) as file:
         assert (file.size_p("(1,2,4,9)"), file.read_p("(1, 2, 4, 9)"), file.modes_e()) == (18, b"12569", [])
