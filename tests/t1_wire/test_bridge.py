@@ -125,6 +125,14 @@ def test_a_waiting_call_blocks_no_other_and_not_the_end(process, tmp_path):
     assert (process.communicate(timeout=30), process.returncode) == ((b"", b""), 0)
 
 
+def test_the_library_of_release_0_4_still_gets_answers():
+    request = io.BytesIO()
+    wire.write(request, [b"exit"])
+    command = [sys.executable, "-m", "xtreemos.cli", "batch", "drmaa"]
+    answer = subprocess.run(command, input=request.getvalue(), capture_output=True, check=True).stdout
+    assert wire.read(io.BytesIO(answer)) == [b"0", b""]
+
+
 def test_what_is_no_request_ends_the_bridge(process):
     assert b"bridge: error" in process.communicate(b"help\n", timeout=30)[1]
     assert process.returncode

@@ -86,6 +86,15 @@ def test_a_session_waits_for_each_job_once():
     assert session.answer(["control", name, "2"])[0] == "18"
 
 
+def test_two_threads_are_not_told_of_the_same_job():
+    session, job = drmaa.Session(), Job(JOB, State.DONE, NAME, code=0)
+    session._jobs, session._left = Grid(job), {JOB: None}
+    found = session._find([drmaa.ANY])  # by the slower thread
+    assert session.answer(["wait", "0", drmaa.ANY])[0] == "0"
+    session._find = lambda _names: found
+    assert session.answer(["wait", "0", drmaa.ANY])[0] == str(drmaa.TIMEOUT)
+
+
 def spec(**changes):
     resources = {"version": 1, "computed_node_count": 1, "computed_process_count": 1, "cpu_cores_per_process": None, "gpu_cores_per_process": None, "memory": None}
     attributes = SimpleNamespace(duration=timedelta(minutes=10), custom_attributes={"xos.where": "node==n2"})

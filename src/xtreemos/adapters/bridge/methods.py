@@ -24,14 +24,16 @@ READ_BYTES_MAX: Final = 16 << 20
 class Call(saga.Task[Any]):
     """A row of the table as a task. `gives` is the type of its result."""
 
-    gives = ""
+    def __init__(self, call: Callable[[], Any], gives: str) -> None:
+        super().__init__(call)
+        self.gives = gives
 
 
 class Pipe:
     """A standard stream of a job: a live one if the job is interactive, otherwise what it has written so far."""
 
     def __init__(self, stream: Any) -> None:
-        self._stream = io.BytesIO(stream) if isinstance(stream, bytes) else stream
+        self._stream = io.BufferedReader(io.BytesIO(stream)) if isinstance(stream, bytes) else stream
 
     def read(self, size: int) -> bytes:
         """Wait for some bytes, and return at most so many; none at the end."""

@@ -6,6 +6,7 @@ Only the program that has started it can call it, through its standard streams, 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import functools
 import itertools
 import math
@@ -19,7 +20,9 @@ from typing import Any, BinaryIO, Final, NoReturn
 from xtreemos import saga
 from xtreemos.adapters.bridge import wire
 from xtreemos.adapters.bridge.methods import CLASSES, METHODS, Call, Method
+from xtreemos.aem.definition.wrappers import DRIVER
 from xtreemos.errors import UsageError, XosError
+from xtreemos.foundation.tools import xos_path
 from xtreemos.saga.errors import NotThere, of_files, of_grid
 
 ERRORS: Final[dict[str, type[saga.SagaException]]] = {
@@ -120,9 +123,7 @@ class Bridge:
             return []
         if name == TASK:
             method, call = self._bound(handle, wire.text_of(b"".join(fields[:1])), fields[1:])
-            task = Call(call)
-            task.gives = method.gives
-            return [self._handles.give(task)]
+            return [self._handles.give(Call(call, method.gives))]
         method, call = self._bound(handle, name, fields)
         return self._encoded(method.gives, call())
 
@@ -201,13 +202,26 @@ def serve(source: BinaryIO, target: BinaryIO) -> None:
                 send(failure(request[0], saga.NoSuccess(f"too many calls at once: {error}")))
 
 
-def main() -> NoReturn:
-    """Serve the standard streams, and end with them."""
-    # The commands that we start must not inherit the streams: the client learns of our death by their end.
-    source, target = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+def _take_streams() -> tuple[BinaryIO, BinaryIO]:
+    """Return input and output, and hide them from the commands that we start: the client learns of our death by their end."""
+    for name in os.listdir("/dev/fd"):  # the program's other files; we would keep its pipes from ending
+        if int(name) > 2:
+            os.closerange(int(name), int(name) + 1)
+    source, target = (fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3) for fd in (0, 1))
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     os.dup2(null, 1)
+    return os.fdopen(source, "rb"), os.fdopen(target, "wb")
+
+
+def main() -> NoReturn:
+    """Serve the standard streams, and end with them."""
+    source, target = _take_streams()
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    for number in (signal.SIGCHLD, signal.SIGTERM):  # if the program ignores the first, every command would seem to succeed
+        signal.signal(number, signal.SIG_DFL)
+    if xos_path() is None:  # in a job whose PATH lacks it
+        os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), os.path.dirname(DRIVER)])
     if is_alone := os.getpgrp() != os.getpid():  # otherwise a shell has made the group, and others may be in it
         os.setsid()  # Ctrl-C is the program's
     code = 0
