@@ -20,6 +20,8 @@ from xtreemos.foundation.tools import ToolMissing, native, remedy
 WAIT_S_MAX: Final = 600.0
 AGAIN_S: Final = 1.0
 SYSTEMS: Final = batchfiles.SYSTEMS
+LIBRARIES: Final = {"drmaa": "libdrmaa.so", "c": "c/lib/pkgconfig"}
+"""The values of DRMAA_LIBRARY_PATH and PKG_CONFIG_PATH, below the native programs."""
 
 
 def scripts(system: str) -> dict[str, str]:
@@ -32,20 +34,20 @@ def scripts(system: str) -> dict[str, str]:
     }
 
 
-def _library() -> Path:
-    found = native("libdrmaa.so")
+def _built(name: str) -> Path:
+    found = native(name)
     if found is None:
-        raise ToolMissing("libdrmaa.so was not built", remedy("gcc") + ", which needs a C compiler")
+        raise ToolMissing("the C libraries were not built", remedy("gcc") + ", which needs a C compiler")
     return found
 
 
 def path(words: Sequence[str]) -> str:
-    """Make sure that the folder of a system has its commands; return it, or for `drmaa` the library, for DRMAA_LIBRARY_PATH."""
+    """Make sure that the folder of a system has its commands; return it, or the path of one of the LIBRARIES."""
     if len(words) > 1:
-        raise UsageError("path takes one batch system", f"there are: {', '.join(SYSTEMS)}, and drmaa")
+        raise UsageError("path takes one batch system", f"there are: {', '.join([*SYSTEMS, *LIBRARIES])}")
     system = words[0] if words else "slurm"
-    if system == "drmaa":
-        return str(_library())
+    if system in LIBRARIES:
+        return str(_built(LIBRARIES[system]))
     base = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "xtreemos" / "batch"
     until_s = None
     while True:

@@ -14,7 +14,7 @@ from xtreemos.foundation import batchfiles
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
-from xtreemos.foundation.tools import modules
+from xtreemos.foundation.tools import modules, native
 from xtreemos.infra.keeper import SOCKET, Keeper
 from xtreemos.infra.wire import Unconfirmed
 from xtreemos.transfer import sealed
@@ -74,6 +74,9 @@ def furnish(paths: NodePaths, vo: str) -> Path:
     for name in CLIENT:
         batchfiles.write(folder / "xtreemos" / name, (modules() / "xtreemos" / name).read_bytes(), 0o644)
     batchfiles.provide(folder)
+    if prefix := native("c"):  # the C libraries, where their pkg-config files send a program that does not see the installation
+        for file in filter(Path.is_file, prefix.rglob("*")):
+            batchfiles.write(folder / "xtreemos/native/c" / file.relative_to(prefix), file.read_bytes(), 0o755)
     door = Path(SOCKET_FOLDER, SOCKET)
     (folder / SOCKET_FOLDER).mkdir(exist_ok=True)
     if not (folder / SOCKET).is_symlink():
