@@ -69,6 +69,7 @@ nav:
           - Overlays: use/overlays.md
           - xos:// URLs: use/names.md
           - SAGA: use/saga.md
+          - C and Java: use/bindings.md
           - OGSA-BES, JSDL and GridRPC: use/standards.md
   - Operate:
       - Set up a grid:

@@ -21,7 +21,8 @@ from setuptools.dist import Distribution
 
 SOURCES = Path(__file__).parent / "src/xtreemos/native"
 PYTHON_FRONT = "#!python\nfrom xtreemos.cli.front import run\n\nrun()\n"  # the installer puts its Python there
-LIBRARY = ("-shared", "-fPIC", "-fvisibility=hidden", "-Wl,-soname,libdrmaa.so.1.0")  # the C library is its program's own
+LIBRARY = ("-shared", "-fPIC", "-fvisibility=hidden")  # the C library is its program's own
+BINDINGS = {"drmaa": "libdrmaa.so.1.0", "saga": "libxossaga.so.1"}
 CARRIER = ("-pie", "-fPIE", "-Wl,-rpath,$ORIGIN")  # they load OpenSSL, which the packages put beside them
 SHORT = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
@@ -66,7 +67,7 @@ def dynamic_options() -> list[str]:
 
 def platform_of(native: Path) -> str:
     """Return the tag of the oldest systems on which these files load, without the processor."""
-    dynamic = [*native.glob("*.so"), *native.glob("*-carrier")]
+    dynamic = [*native.rglob("*.so"), *native.glob("*-carrier")]
     minors = [int(minor) for path in dynamic for minor in re.findall(rb"\0GLIBC_2\.(\d+)", path.read_bytes())]
     return f"manylinux_2_{max(17, *minors)}" if minors else "linux"
 
@@ -77,6 +78,17 @@ def build(name: str, target: Path, *kind: str) -> None:
     options = [*kind, *dynamic_options()] if kind else ["-static", *(["-pthread"] if name == "pager" else [])]
     subprocess.run([compiler(), "-O2", "-s", "-Wall", str(SOURCES / f"{name}.c"), "-o", str(target), *options], check=True)
     target.chmod(0o755)
+
+
+def build_bindings(native: Path) -> None:
+    """Make the prefix `c` for users' programs. It is a folder of its own, because their search path must not include our OpenSSL."""
+    for folder in ("include", "lib"):
+        shutil.copytree(SOURCES / "bindings" / folder, native / "c" / folder, dirs_exist_ok=True)
+    for name, soname in BINDINGS.items():
+        library = native / "c/lib" / soname
+        build(f"bindings/{name}", library, *LIBRARY, f"-Wl,-soname,{soname}")
+        shutil.copy(library, library.with_name(soname.partition(".")[0] + ".so"))  # a wheel has no links
+    shutil.copy(native / "c/lib/libdrmaa.so", native)
 
 
 class Modules(build_py):
@@ -95,7 +107,7 @@ class Modules(build_py):
                 build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", *CARRIER)
             for name in ("private-crun.sh", "prefixed.c"):  # for `xos install-tools`
                 shutil.copy(Path(__file__).parent / "tools" / name, Path(self.build_lib) / "xtreemos/native")
-            build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
+            build_bindings(Path(self.build_lib) / "xtreemos/native")
             for name in ("criu", "restore", "catch", "view", "shm", "tunnel"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
 

@@ -38,6 +38,7 @@ FROM_CODE = "<!-- Written by tools/reference.py out of the code; change it there
 
 SETTINGS = {
     "XOS_AGENT_DIR": "Folder of the session agent's sockets, in place of `$XDG_RUNTIME_DIR/xtreemos`.",
+    "XOS_COMMAND": "The `xos` that the [libraries for C and Java](../use/bindings.md) start, in place of the one on the `PATH`.",
     "XOS_COPY_MAX": "How much `--cwd copy` sends at once (default: 1G), with 10,000 files for each GiB. Results may be ten times as much.",
     "XOS_CPUS": "Set in a job that has a limit of cores: that limit, rounded up.",
     "XOS_ENV_EXCLUDE": "[Variables that jobs do not inherit](../use/programs.md#secrets-in-variables): names, patterns such as `AWS_*`, or `secrets`.",

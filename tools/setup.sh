@@ -99,6 +99,16 @@ compile() { # compile SOURCE TARGET: static, since it starts faster and runs in 
 	esac
 	mv -f "$2.new" "$2" # by rename: the old program may be running
 }
+build_binding() { # build_binding NAME SONAME: into the prefix for users' programs, as setup.py does
+	local sources=src/xtreemos/native/bindings library=build/bin/c/lib/$2
+	[ -e "$library" ] && [ -z "$(find $sources -newer "$library")" ] && return
+	mkdir -p build/bin/c
+	cp -r $sources/{include,lib} build/bin/c/
+	gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden "-Wl,-soname,$2" "$sources/$1.c" -o "$library.new" -pthread ||
+		die "cannot compile $sources/$1.c"
+	mv -f "$library.new" "$library"
+	ln -sf "$2" "${library%.so.*}.so"
+}
 build_native() {
 	local source name
 	for source in src/xtreemos/native/*.c; do
@@ -117,9 +127,9 @@ build_native() {
 		gcc -O2 -s -Wall -Wextra -Werror "$source" -o "$name.new" || die "cannot compile $source"
 		mv -f "$name.new" "$name"
 	done
-	source=src/xtreemos/native/drmaa/drmaa.c
-	[ build/bin/libdrmaa.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-soname,libdrmaa.so.1.0 \
-		$source -o build/bin/libdrmaa.so || die "cannot compile $source"
+	build_binding drmaa libdrmaa.so.1.0
+	build_binding saga libxossaga.so.1
+	ln -sf c/lib/libdrmaa.so build/bin/
 	for source in src/xtreemos/native/preload/*.c; do
 		name=build/bin/libxos$(basename "$source" .c).so
 		[ "$name" -nt "$source" ] && [ -z "$(find src/xtreemos/native -name '*.h' -newer "$name")" ] && continue

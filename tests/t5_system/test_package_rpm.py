@@ -44,8 +44,8 @@ def test_the_carriers_have_openssl_and_the_preloads_load(machines):
     assert machines.out("for _ in 1 2 3; do echo abc | xos run --node n2 -- cat; done").split() == ["abc"] * 3
     for node in ("n1", "n2"):
         assert "/opt/xtreemos/lib/libssl.so.3" in machines.out(carriers, node)
-    preloads = "/opt/xtreemos/lib/common/xtreemos/native/lib{xoscatch,xosview,xosshm,drmaa}.so"
-    assert machines.out(f"for one in {preloads}; do LD_BIND_NOW=1 LD_PRELOAD=$one ls -d / 2>&1; done").split() == ["/"] * 4
+    preloads = "/opt/xtreemos/lib/common/xtreemos/native/{lib{xoscatch,xosview,xosshm,drmaa},c/lib/libxossaga}.so"
+    assert machines.out(f"for one in {preloads}; do LD_BIND_NOW=1 LD_PRELOAD=$one ls -d / 2>&1; done").split() == ["/"] * 5
 
 
 def test_the_jobs_of_file_transfers_get_the_nodes_programs(machines):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 
 import pytest
@@ -10,6 +11,22 @@ from kits.grid import LABS, ROOT
 from kits.lacking import REMOVE
 from kits.packages import elf_files, glibc_needed
 from kits.wheel import build_wheel, environment_with
+
+TOUR = ROOT / "examples/saga"
+PROGRAMS = ROOT / "tests/kits/bindings"
+
+
+def compiling(source, library):
+    """Return the commands that build a user's program `./program` as the guide says."""
+    flags = f"$(PKG_CONFIG_PATH=$(xos batch path c) pkg-config --cflags --libs xtreemos-{library})"
+    return f"gcc -Wall -Wextra -Werror -pthread {source} -o program {flags}"
+
+
+TOURS = [
+    pytest.param(f"python {TOUR}/tour.py", id="python"),
+    pytest.param(f"{compiling(TOUR / 'tour.c', 'saga')}; ./program", id="c"),
+]
+"""For each language, the commands that build and run the example."""
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +59,38 @@ def test_a_user_logs_in_and_works_with_it_without_root(grid, installed):
     done = grid.sh(script, user="bob", stdin=password.encode() + b"\n")
     grid.sh(log_in, user="bob", stdin=password.encode() + b"\n")  # by the checkout's agent, as it was
     assert done.stdout.decode().split() == [f"{installed}/bin/xos", "ABC", "7", "terminal", "told", "1"], done.stderr
+
+
+@pytest.mark.parametrize("commands", TOURS)
+def test_the_example_of_saga_prints_the_same_in_each_language(grid, installed, commands):
+    printed = grid.out(f"set -e; PATH={installed}/bin:$PATH; cd $(mktemp -d -p ~); {commands}", timeout_s=100)
+    assert printed == (TOUR / "output.txt").read_text()
+
+
+@pytest.mark.parametrize(
+    ("library", "command"),
+    [
+        ("saga", "./program jobs"),
+        ("drmaa", "./program jobs"),
+        ("saga", "xos run --node n2 -- env PATH=/usr/bin:/bin ./program in_a_job"),
+    ],
+    ids=["saga", "drmaa", "in a job"],
+)
+def test_programs_in_c_run_jobs(grid, installed, library, command):
+    """The job gets the node's copy of the library, because the folder that the program was linked against is gone."""
+    build = compiling(PROGRAMS / f"use_{library}.c", library)
+    if "in_a_job" in command:
+        build = (
+            "cp -r $(xos batch path c)/../.. gone; " + build.replace("$(xos batch path c)", "gone/lib/pkgconfig") + "; rm -r gone"
+        )
+    done = grid.sh(f"set -e; PATH={installed}/bin:$PATH; cd $(mktemp -d -p ~); {build}; {command}", timeout_s=100)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_the_guide_s_program_in_c_runs(grid, installed):
+    blocks = dict(reversed(re.findall(r"```(\w+)\n(.*?)```", (ROOT / "docs/use/bindings.md").read_text(), re.DOTALL)))
+    script = f"set -e; PATH={installed}/bin:$PATH; cd $(mktemp -d -p ~); cat >hello.c\n{blocks['sh']}"
+    assert grid.out(script, stdin=blocks["c"].encode()) == "hello\n"
 
 
 def test_it_holds_what_a_node_needs_and_no_test_tools(installed):

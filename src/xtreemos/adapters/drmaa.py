@@ -1,4 +1,4 @@
-"""The half of libdrmaa.so that knows jobs. The library (native/drmaa/drmaa.c) calls it through the bridge, for one session of one program.
+"""The half of libdrmaa.so that knows jobs. The library (native/bindings/drmaa.c) calls it through the bridge, for one session of one program.
 
 `Session.answer` takes a request and returns the answer, both lists of texts: the first of an answer is an error code of DRMAA 1.0 (GFD.133), the second
 its text. Jobs are called as in Grid Engine, `NUMBER` and `NUMBER.TASK`, and native specifications are its options, or Slurm's if they begin with `--`.
