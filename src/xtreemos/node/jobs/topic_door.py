@@ -43,7 +43,7 @@ CLIENT: Final = (
     "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
     "foundation/plantable.py", "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
     "adapters/__init__.py", "adapters/drmaa.py", "aem/definition/prologue.py", "foundation/batchfiles.py", "foundation/documents.py", "foundation/stdout.py",
-    "aem/jsdl.py",
+    "aem/jsdl.py", "adapters/gridrpc.py",
     *(
         str(path.relative_to(modules() / "xtreemos"))
         for pattern in ("adapters/batch/*.py", "adapters/bridge/*.py", "saga/*.py", "futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")
