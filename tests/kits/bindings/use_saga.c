@@ -292,8 +292,6 @@ static void logged_out(void)
     saga_free(session);
 }
 
-/* ---- on a grid ---- */
-
 static void reads(saga_error (*stream)(saga_job *, saga_pipe **), saga_job *job, const char *wanted)
 {
     saga_pipe *pipe;
@@ -302,6 +300,32 @@ static void reads(saga_error (*stream)(saga_job *, saga_pipe **), saga_job *job,
     CHECK(!saga_pipe_read(pipe, found, sizeof found, &size) && size == strlen(wanted) && !memcmp(found, wanted, size));
     saga_free(pipe);
 }
+
+static void *read_answer(void *job)
+{
+    reads(saga_job_get_stdout, job, "ABC");
+    return NULL;
+}
+
+static void interactive(void)
+{
+    saga_job_service *service;
+    saga_job_description *description;
+    saga_job *job;
+    saga_pipe *input;
+    pthread_t reader;
+    CHECK(!saga_job_service_create(NULL, NULL, &service) && !saga_job_description_create(&description));
+    CHECK(!saga_set_attribute(description, "Executable", "tr") && !saga_set_attribute(description, "Interactive", "True"));
+    OK(saga_set_vector_attribute(description, "Arguments", LIST("a-z", "A-Z")));
+    CHECK(!saga_job_service_create_job(service, description, &job) && !saga_task_run(job));
+    CHECK(!pthread_create(&reader, NULL, read_answer, job));
+    CHECK(!saga_job_get_stdin(job, &input) && !saga_pipe_write(input, "abc", 3) && !saga_pipe_close(input));
+    CHECK(saga_pipe_write(input, "d", 1) == SAGA_INCORRECT_STATE && !pthread_join(reader, NULL));
+    reads(saga_job_get_stdout, job, "");
+    saga_free(input), saga_free(job), saga_free(description), saga_free(service);
+}
+
+/* ---- on a grid ---- */
 
 static void jobs(void)
 {
@@ -355,6 +379,7 @@ int main(int argc, char **argv)
     SCENARIO(orphan);
     SCENARIO(absent);
     SCENARIO(logged_out);
+    SCENARIO(interactive);
     SCENARIO(jobs);
     SCENARIO(in_a_job);
     return 2;

@@ -19,10 +19,11 @@ XOS = f"""#!/bin/sh
 case $1 in
 batch) echo $$ >bridge.pid; shift; exec {sys.executable} {ROOT}/src/xtreemos/adapters/batch/__main__.py "$@" ;;
 ps) [ ! -p held ] || read -r _ <held; echo '[]' ;;
+run) while [ "$1" != -- ]; do shift; done; shift; XOS_JOB=j1 exec "$@" ;;
 *) echo '{{"error": {{"code": "{NotLoggedIn.code}", "message": "not logged in"}}}}' >&2; exit {NotLoggedIn.exit_code} ;;
 esac
 """
-WITH_THREADS = ["saga threads", "saga death", "drmaa sessions"]
+WITH_THREADS = ["saga threads", "saga death", "saga interactive", "drmaa sessions"]
 OTHERS = [f"saga {name}" for name in ("large_file", "names", "attributes", "errors", "tasks", "forks", "descriptors", "logged_out")]
 
 pytestmark = pytest.mark.needs("gcc")
