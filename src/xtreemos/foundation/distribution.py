@@ -13,6 +13,7 @@ _SFTP_SERVERS: Final = (SFTP_SERVER, "/usr/libexec/openssh/sftp-server", "/usr/l
 _APT_INSTALL: Final = re.compile(r"\bapt(?:-get)? install ([^`;,]+)")
 _DNF_NAMES: Final = {
     "./xtreemos_*.deb": "./xtreemos-*.rpm",
+    "default-jdk-headless": "java-devel",
     "libc6-dev": "glibc-static",
     "libnss-systemd": "systemd-libs",
     "sshfs": "fuse-sshfs",

@@ -1,0 +1,17 @@
+package xtreemos.saga;
+
+/** The state of a task or a job. */
+public enum State {
+    /** It has not been started. */
+    NEW,
+    /** It runs, or it is a job that waits in the queue. */
+    RUNNING,
+    /** The job's processes are stopped. */
+    SUSPENDED,
+    /** It has succeeded. */
+    DONE,
+    /** It was cancelled. */
+    CANCELED,
+    /** The call has thrown an exception, or the job has not ended with exit code 0. */
+    FAILED
+}
