@@ -1,5 +1,7 @@
 package xtreemos.saga;
 
+import java.util.Locale;
+
 /** The state of a task or a job. */
 public enum State {
     /** It has not been started. */
@@ -13,5 +15,11 @@ public enum State {
     /** It was cancelled. */
     CANCELED,
     /** The call has thrown an exception, or the job has not ended with exit code 0. */
-    FAILED
+    FAILED;
+
+    /** Returns the standard's name, such as "Done". */
+    @Override
+    public String toString() {
+        return name().charAt(0) + name().substring(1).toLowerCase(Locale.ROOT);
+    }
 }
