@@ -42,13 +42,17 @@ def _built(name: str) -> Path:
 
 
 def path(words: Sequence[str]) -> str:
-    """Make sure that the folder of a system has its commands; return it, or the path of one of the LIBRARIES."""
+    """Make sure that the folder of a system has its commands; return it, or the path of one of the LIBRARIES or of the jar."""
     if len(words) > 1:
-        raise UsageError("path takes one batch system", f"there are: {', '.join([*SYSTEMS, *LIBRARIES])}")
+        raise UsageError("path takes one batch system", f"there are: {', '.join([*SYSTEMS, *LIBRARIES, 'java'])}")
     system = words[0] if words else "slurm"
     if system in LIBRARIES:
         return str(_built(LIBRARIES[system]))
     base = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "xtreemos" / "batch"
+    if system == "java":
+        from xtreemos.adapters import java
+
+        return str(java.jar(base / system))
     until_s = None
     while True:
         try:

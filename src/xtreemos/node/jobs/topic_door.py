@@ -50,6 +50,7 @@ CLIENT: Final = (
         for path in sorted((modules() / "xtreemos").glob(pattern))
         if path.parent.name != "scheduling" or path.stem not in ("family", "holds", "wire")  # these need msgspec
     ),
+    *(f"adapters/java/{path.name}" for path in sorted((modules() / "xtreemos/adapters/java").iterdir()) if path.is_file()),
 )  # fmt: skip
 """Files of the package with which those clients need nothing but the standard library."""
 

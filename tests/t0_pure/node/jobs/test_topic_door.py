@@ -44,6 +44,7 @@ def test_every_import_works_in_a_job_also_inside_functions(tmp_path):
     lines += [
         f"try: exec({statement!r}, {{}})\nexcept ImportError as error: print({name!r}, error)"
         for name in CLIENT
+        if name.endswith(".py")
         for statement in needed_imports(ast.parse((tmp_path / "xtreemos" / name).read_text()))
         if statement.split()[1].partition(".")[0] != OF_THE_USER.get(name)
     ]
