@@ -15,7 +15,7 @@ import java.util.concurrent.FutureTask;
 import xtreemos.saga.*;
 
 /**
- * Programs that use SAGA for Java; the argument names one. Each prints "ok" or throws.
+ * Programs that use SAGA for Java; the arguments name them. It prints "ok" if none has thrown.
  *
  * <p>The working directory has the named pipe "fifo". A read of it is a call that waits until the program writes.
  */
@@ -60,7 +60,9 @@ final class BindingChecks {
     }
 
     public static void main(String[] arguments) throws Exception {
-        BindingChecks.class.getDeclaredMethod(arguments[0]).invoke(null);
+        for (String name : arguments) {
+            BindingChecks.class.getDeclaredMethod(name).invoke(null);
+        }
         System.out.println("ok");
     }
 
@@ -330,6 +332,67 @@ final class BindingChecks {
         }
     }
 
+    /** Needs a login, and a working directory that the nodes see. */
+    static void jobs() throws Exception {
+        Session session = new Session(false);
+        Context context = new Context();
+        context.setDefaults();
+        session.addContext(context);
+        equal(List.of(context), session.listContexts());
+        JobService service = new JobService(session, "");
+        session.removeContext(context);
+        equal("xos://" + context.getAttribute("UserVO") + "/jobs", service.getURL());
+        Job job = service.runJob("sh -c 'echo out; echo err >&2; touch ready; until [ -e go ]; do sleep 0.1; done; exit 3'");
+        Caller waiter = new Caller(() -> job.waitFor(-1)).waiting();
+        until(() -> Files.exists(Path.of("ready")));
+        equal(List.of(job.getJobId(), OptionalInt.empty()), List.of(service.getJob(job.getJobId()).getJobId(), job.getExitCode()));
+        equal(true, service.list().contains(job.getJobId()));
+        equal(List.of("out\n", "err\n"), List.of(text(job.getStdout()), text(job.getStderr())));
+        job.suspend();
+        until(() -> job.getState() == State.SUSPENDED);
+        job.resume();
+        until(() -> job.getState() == State.RUNNING);
+        String checkpoint = job.checkpoint(TaskMode.ASYNC).getResult();
+        job.signal(9);
+        equal(true, waiter.outcome.get());
+        Job restored = service.restart(checkpoint);
+        TaskContainer container = new TaskContainer();
+        container.add(restored);
+        Files.createFile(Path.of("go"));
+        equal(true, container.waitFor(WaitMode.ALL) == restored);
+        equal(List.of(State.FAILED, OptionalInt.of(3)), List.of(restored.getState(), restored.getExitCode()));
+        fails(SagaException.DoesNotExist.class, service::getSelf);
+    }
+
+    /** Needs a login, or a bridge whose jobs are local processes. */
+    static void interactive() throws Exception {
+        JobDescription description = new JobDescription();
+        description.setAttribute("Executable", "cat");
+        description.setAttribute("Interactive", "True");
+        Job job = new JobService().createJob(description);
+        job.run();
+        InputStream output = job.getStdout();
+        InputStream errors = job.getStderr();
+        Caller reader = new Caller(errors::read).waiting();
+        errors.close();
+        equal(SagaException.IncorrectState.class, reader.outcome.get().getClass());
+        new Caller(output::read).waiting().interrupt();
+        try (OutputStream input = job.getStdin()) {
+            input.write(bytes("a"));
+            equal((int) 'a', output.read());
+            input.write(bytes("ä\0\n"));
+        }
+        equal("ä\0\n", text(output));
+        job.waitFor();
+        equal(State.DONE, job.getState());
+    }
+
+    static String text(InputStream input) throws Exception {
+        try (input) {
+            return new String(input.readAllBytes(), UTF_8);
+        }
+    }
+
     static void noBridge() throws Exception {
         System.out.println(fails(SagaException.NoSuccess.class, Session::new));
         fails(SagaException.NoSuccess.class, Session::new);
@@ -337,9 +400,11 @@ final class BindingChecks {
 
     /** Starts the bridge in a thread that ends, leaves a call waiting, prints the bridge's pid, and reads its input to the end. */
     static void lifetime() throws Exception {
-        Caller starter = new Caller(BindingChecks::fifo);
-        starter.thread.join();
-        File fifo = (File) starter.outcome.get();
+        FutureTask<File> opening = new FutureTask<>(BindingChecks::fifo);
+        Thread starter = new Thread(opening); // no daemon, since the library's threads would inherit that
+        starter.start();
+        starter.join();
+        File fifo = opening.get();
         new Caller(() -> fifo.read(1)).waiting();
         equal("fifo", fifo.getName());
         System.out.println(bridge().pid());

@@ -25,6 +25,7 @@ def compiling(source, library):
 TOURS = [
     pytest.param(f"python {TOUR}/tour.py", id="python"),
     pytest.param(f"{compiling(TOUR / 'tour.c', 'saga')}; ./program", id="c"),
+    pytest.param(f'java -cp "$(xos batch path java)" {TOUR}/Tour.java', id="java", marks=pytest.mark.needs("javac")),
 ]
 """For each language, the commands that build and run the example."""
 

@@ -20,7 +20,8 @@ XOS = Path(sys.executable).with_name("xos")
 
 @pytest.fixture(scope="module")
 def jar(tmp_path_factory):
-    return java.jar(tmp_path_factory.mktemp("jar"))
+    env = {**os.environ, "XDG_DATA_HOME": str(tmp_path_factory.mktemp("data"))}
+    return Path(subprocess.check_output([XOS, "batch", "path", "java"], env=env, text=True).removesuffix("\n"))
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +50,7 @@ def start(classpath, tmp_path):
 
 
 def test_the_sources_compile_without_a_warning(tmp_path):
-    compile_strictly(tmp_path, *java.sources())
+    compile_strictly(tmp_path, *java.sources(), *(Path(__file__).parents[3] / "examples").rglob("*.java"))
 
 
 def test_every_public_name_has_a_comment():
@@ -127,3 +128,30 @@ def test_the_bridge_outlives_its_thread_and_ends_with_the_program(start, is_kill
     if is_killed:
         program.kill()
     assert program.communicate(timeout=90) == ("" if is_killed else "ok\n", "")  # the bridge holds standard error until it ends
+
+
+BRIDGE_WITH_LOCAL_JOBS = """
+import subprocess
+from xtreemos import saga
+from xtreemos.adapters.bridge import methods, server
+
+class Local(saga.job.Job):
+    state = saga.DONE
+    def __init__(self, service, description):
+        self.process = subprocess.Popen(description.executable, stdin=-1, stdout=-1, stderr=-1)
+    def run(self): return self
+    def wait(self, timeout): return self.process.wait() == 0
+    def get_stdin(self): return self.process.stdin
+    def get_stdout(self): return self.process.stdout
+    def get_stderr(self): return self.process.stderr
+
+methods.METHODS["service.create_job"] = methods.Method("description:description", "job", Local)
+server.main()
+"""
+
+
+def test_the_streams_of_a_job_are_live_and_a_waiting_read_can_be_left(start, tmp_path):
+    (tmp_path / "bridge").write_text(f"#!{sys.executable}{BRIDGE_WITH_LOCAL_JOBS}")
+    (tmp_path / "bridge").chmod(0o755)
+    output, errors = start("interactive", XOS_COMMAND=str(tmp_path / "bridge")).communicate(timeout=90)
+    assert (output, errors) == ("ok\n", ""), errors
