@@ -12,6 +12,6 @@ STRICT = ("-Xlint:all", "-Xdoclint:all,-missing", "-Werror")  # `missing` would 
 
 
 def compile_strictly(classes: Path, *sources: Path, jar: Path | None = None) -> None:
-    command = ["javac", *java.OPTIONS, *STRICT, "-classpath", jar or classes, "-d", classes, *sources]
+    command: list[str | Path] = ["javac", *java.OPTIONS, *STRICT, "-classpath", jar or classes, "-d", classes, *sources]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr

@@ -28,3 +28,7 @@ def test_the_program_of_the_guide_runs(grid):
     page = (ROOT / "docs/use/bindings.md").read_text()
     program, command = re.findall(r"```java\n(.*?)```\n\n```bash\n(.*?)```", page, re.DOTALL)[0]
     assert grid.out(f"cd $(mktemp -d -p ~); cat >Hello.java; {command}", stdin=program.encode(), timeout_s=110) == "hello\n"
+
+
+def test_an_interactive_job_answers_through_its_streams(grid):
+    assert run(grid, f"{JAVA} interactive") == "ok\n"
