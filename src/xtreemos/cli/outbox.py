@@ -37,7 +37,7 @@ async def answer(argv: list[str], no_session: XosError) -> int:
     known = [(at, user, vo) for vo, entry in grid.vos.items() if wanted in (None, vo) for at, user in users_of(entry)]
     _at, user, vo = max(known) if known else refuse()
     pool = NodePool(grid.vos[vo].trust(), refuse, refuse)
-    core = AgentCore(vo=vo, user=user, grid=directory, pool=pool, local=LocalNode(own_node(grid, directory), directory))
+    core = AgentCore(vo=vo, user=user, grid=directory, pool=pool, local=LocalNode(own_node(grid, directory, vo), directory))
     outbox = Outbox(Store(folder_of(user, grid.vos[vo])), core, Copier(core, Queries._make(refuse for _ in Queries._fields)), None)
     try:
         args = command.parse(words)

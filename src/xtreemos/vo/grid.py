@@ -5,6 +5,7 @@ Per VO: the fingerprint of its root, its signed document, and where core nodes a
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation import documents, formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, has_node
+from xtreemos.foundation.paths import DEFAULT_DIR, NATS_PORT, RPC_PORT, NodePaths, has_node
 from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
@@ -101,9 +102,15 @@ def load_grid(directory: Path) -> GridFile:
         raise UsageError(documents.unusable(str(path), error), "move it away and accept the invitation again") from error
 
 
-def own_node(grid: GridFile, directory: Path) -> str:
-    """Return the name of this machine's node, or "". A file that was copied from a node still names that node."""
-    return grid.node if has_node(directory) else ""
+def own_node(grid: GridFile, directory: Path, vo: str = "") -> str:
+    """Return the name of this machine's node, or "". A file that was copied from a node still names that node.
+
+    With `vo`, the node counts only if its own file knows that VO: a user's copy may have further ones, such as that of another grid.
+    """
+    if not has_node(directory):
+        return ""
+    is_copy = not os.path.isdir(NodePaths(directory).private) and os.path.exists(DEFAULT_DIR / "grid.json")
+    return "" if vo and is_copy and vo not in load_grid(DEFAULT_DIR).vos else grid.node
 
 
 def check_same_grid(vo: str, mine: Path, wanted: Path) -> None:

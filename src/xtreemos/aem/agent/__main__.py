@@ -662,7 +662,7 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         if prolonged is not None:
             _answer(prolonged)
             return
-        local = LocalNode(own_node(grid, args.grid), args.grid)
+        local = LocalNode(own_node(grid, args.grid, args.vo), args.grid)
         session = await _session(entry, args, secret, directory, roams=not (local.name or args.attached or args.given))
         agent = Agent(session, directory, args.grid.absolute(), local, resumed=args.resume, attached=args.attached)
         try:
