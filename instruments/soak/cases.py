@@ -117,6 +117,7 @@ CASES = (
     Case("batch-checkpoints", f"{T5}/test_batch_checkpoints.py", 20),
     Case("demos", f"{T5}/test_demos.py", 45),
     Case("vo-life", f"{T5}/test_vo_life.py", 30),
+    Case("vo-trust", f"{T5}/test_trusted_grid.py", 15),
     Case("years", f"{OWN_T5}/test_years.py", 70),
     Case("aging", f"XOS_AGING_JOBS=<200000|2000> {OWN_T5}/test_aging.py -s", 360, 20),
     Case("full-queue", f"{OWN_T5}/test_old_and_new.py", 20),

@@ -14,11 +14,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 
 import pytest
 
-from kits.grid import Grid, own_lab, until
+from kits.grid import own_lab, until
+from kits.people import PASSWORD, Person
 from kits.traces import STATE, nats_accounts, traces
 
 pytestmark = [
@@ -28,53 +28,7 @@ pytestmark = [
 ]
 
 SITES = {"n1": "s1", "n2": "s2", "n3": "s1", "n4": "s2"}
-PASSWORD = "echo correct-horse-5 |"
 BACKUP_SECRETS = "install -D -m 600 <(echo RESTIC_PASSWORD=a-long-password) /etc/xtreemos/backup.env"
-
-
-class Person:
-    """Somebody who types commands on one machine, from a local account; `root` types as its owner."""
-
-    def __init__(self, grid: Grid, name: str, node: str) -> None:
-        self.grid, self.name, self.node = grid, name, node
-        self.root(f"useradd -m -s /bin/bash {name}-local")
-
-    def root(self, script):
-        print(f"root@{self.node}: {script[:100]}")
-        return self.grid.out(f"set -e; {script}", user=None, node=self.node, timeout_s=240)
-
-    def sh(self, script):
-        print(f"{self.name}@{self.node}: {script[:100]}")
-        account = f"{self.name}-local"
-        become = f"cd /tmp; HOME=/home/{account} setpriv --reuid {account} --regid {account} --clear-groups"
-        done = self.grid.sh(f"{become} bash -ec {shlex.quote(script)}", user=None, node=self.node, timeout_s=240)
-        print(done.stderr.decode(errors="replace"), end="")
-        return done
-
-    def out(self, script):
-        done = self.sh(script)
-        assert done.returncode == 0, done
-        return done.stdout.decode()
-
-    def json(self, script):
-        return json.loads(self.out(f"{script} --json"))
-
-    def link(self):
-        return re.search(r"xos1\.\S+", self.out("xos vo trust"))[0]
-
-    def accept(self, token, vo):
-        self.out(f"{PASSWORD} xos vo accept --password-stdin {token}; {PASSWORD} xos login --password-stdin {self.name}@{vo}")
-
-    def found(self, vo):
-        self.accept(json.loads(self.root(f"xos vo create {vo} --admin {self.name} --site {SITES[self.node]} --json"))["invite"], vo)
-
-    def add(self, node, option=""):
-        token = self.json(f"xos vo resource invite {option} --site {SITES[node]}")["token"]
-        self.grid.out(f"xos join {option} {token} --yes", user=None, node=node, timeout_s=240)
-
-    def works(self, script):
-        """Wait until a command succeeds: machines that have just joined or restarted need a moment."""
-        return until(lambda: (done := self.sh(script)).returncode == 0 and done, script, 90).stdout.decode()
 
 
 def ports(grid, node, vo):
@@ -101,19 +55,19 @@ def test_three_vos_on_two_grids_from_founding_to_dissolution():
         paula, boris, clara = Person(grid, "paula", "n1"), Person(grid, "boris", "n1"), Person(grid, "clara", "n4")
         paula.root("xos up")
         clara.root("xos up")
-        paula.found("physics")
-        clara.found("chemistry")
-        paula.add("n2", "--core")
-        paula.add("n3", "--core")
-        boris.found("biology")
-        boris.add("n2")
-        clara.add("n3")
-        paula.add("n4")
+        paula.found("physics", "--site s1")
+        clara.found("chemistry", "--site s2")
+        paula.add("n2", "--site s2", role="--core")
+        paula.add("n3", "--site s1", role="--core")
+        boris.found("biology", "--site s1")
+        boris.add("n2", "--site s2")
+        clara.add("n3", "--site s1")
+        paula.add("n4", "--site s2")
         paula.root(f"mv {STATE}/node/vo/physics/root.secret /root/root.secret")
         accounts = {vo: nats_accounts(grid, vo, node) for vo, node in (("physics", "n1"), ("biology", "n1"), ("chemistry", "n4"))}
 
         dave = apply_and_work(grid, paula)
-        log_in_across_grids(grid, boris, clara)
+        log_in_across_grids(boris, clara)
         erase(grid, paula, dave)
         dissolve_physics(grid, paula, boris)
         wait_gone(grid, "physics", accounts["physics"], ("result-91c2",))
@@ -125,7 +79,7 @@ def test_three_vos_on_two_grids_from_founding_to_dissolution():
         for vo in ("biology", "chemistry"):
             wait_gone(grid, vo, accounts[vo], ("result-91c3",))
         assert "cda.close" in boris.root("xos vo audit biology -n 1000")
-        paula.found("geology")  # a grid outlives its last VO
+        paula.found("geology", "--site s1")  # a grid outlives its last VO
         assert paula.works("xos run -- hostname") == "n1\n"
 
 
@@ -145,12 +99,10 @@ def apply_and_work(grid, paula):
     return dave
 
 
-def log_in_across_grids(grid, boris, clara):
+def log_in_across_grids(boris, clara):
     """A member of chemistry enters biology, whose only core node knows nothing of the second grid but a link."""
     link = clara.link()
-    settings = grid.file("n1", f"{STATE}/node/node.json")
-    endpoints = [f"https://{one}" for one in next(row for row in clara.json("xos vo list") if row["default"])["endpoints"]]
-    settings.write_text(json.dumps({**json.loads(settings.read_text()), "private_providers": endpoints}))
+    boris.allow_private_addresses_of(clara)
     boris.out(f"xos vo trust {link} --require staff --map staff=guests")
     login = f"xos login {boris.link()} --from chemistry"
     assert b"none of the groups" in clara.sh(login).stderr
