@@ -346,12 +346,19 @@ class _Reader:
 
     def _connect(self, *, was_in: bool) -> Link | _Sifted:
         if self._where and self._pattern[0].isalnum():  # rights go by the first word, so a sieve needs one
-            link = connect(was_in=was_in, headers=True)
+            try:
+                link = connect(was_in=was_in, headers=True, waits_for_core=False)
+            except _CoreNeeded:
+                return _subscribe(self._pattern, self._came, self._note_gap, was_in=was_in)
             try:
                 return _Sifted(link, self._pattern, self._where, self._came)
             except OSError:  # whatever is in the way, we can judge the filter ourselves
                 link.close()
-        return _subscribe(self._pattern, self._came, was_in=was_in)
+        return _subscribe(self._pattern, self._came, self._note_gap, was_in=was_in)
+
+    def _note_gap(self) -> None:
+        self.breaks += 1
+        self._came.append(_GAP)
 
     def next(self, fits: Callable[[Message], bool] | None) -> Message | None:
         """Return the next message that is there, None if there is none yet. Raises why there will be none any more."""
@@ -479,13 +486,13 @@ class _Sifted:
         self._link.close()
 
 
-def _subscribe(pattern: str, messages: deque[Message], *, was_in: bool) -> Link:
+def _subscribe(pattern: str, messages: deque[Message], on_gap: Callable[[], None], *, was_in: bool) -> Link:
     """Connect and subscribe; again if the connection breaks in between, as all do when the VO's rules or members change."""
     end = time.monotonic() + AWAY_S
     while True:
         link = connect(was_in=was_in)
         messages.clear()  # of a link that broke before it was confirmed: a gap would follow them
-        link.messages = messages
+        link.messages, link.on_gap = messages, on_gap
         try:
             link.sock.sendall(b"SUB %b 1\r\n" % pattern.encode())
             link.confirm()
@@ -521,11 +528,17 @@ class _Refused(ConnectionError):
     """The door said why it does not let us in now."""
 
 
+class _CoreNeeded(_Refused):
+    """The door of a site has refused something that needs a core node, while none is reachable."""
+
+
 class Link:
     """A connection to the door: what came is in `messages`. With `headers` those of the fabric's own messages come, too."""
 
     vo = ""
     """Whose topics these are, when the door has said it."""
+    on_gap: Callable[[], None] | None = None
+    """Called where messages may be missing although the connection holds: at a site, the door has two servers behind it."""
 
     def __init__(self, path: str, *, headers: bool = False) -> None:
         self.messages: deque[Message] = deque()
@@ -595,6 +608,8 @@ class Link:
             elif line.startswith(b"INFO "):
                 info = json.loads(line[5:])
                 self.payload_bytes_max, self.vo = int(info.get("max_payload", self.payload_bytes_max)), info.get("xos_vo", self.vo)
+                if info.get("xos_gap") and self.on_gap is not None:
+                    self.on_gap()
             elif line.startswith(b"-ERR"):
                 self._note_error(line[4:].strip().strip(b"'").decode(errors="replace"))
         del held[:at]
@@ -604,6 +619,11 @@ class Link:
         head, _, rest = text.partition(": ")
         if head == "Authorization Violation":
             raise PermissionError(rest or text)
+        if head == "Core Needed":
+            raise _CoreNeeded(rest)
+        if text.startswith("Permissions Violation while no core node"):
+            topic = text.rpartition(" to ")[2].strip('"')
+            raise _CoreNeeded(f"{topic} needs a core node, and none is reachable; a site alone has only the topics that the VO's rules do not restrict")
         if text.startswith("Permissions Violation"):
             subject = text.rpartition(" of " if " with Reply of " in text else " to ")[2].strip('"')
             what = subject.removeprefix("_R_.refused.")  # `infra.screen` reports a forbidden reply subject in this way
@@ -631,7 +651,7 @@ def is_open() -> bool:
         return probe.connect_ex(find_door()) == 0
 
 
-def connect(*, was_in: bool = False, headers: bool = False) -> Link:
+def connect(*, was_in: bool = False, headers: bool = False, waits_for_core: bool = True) -> Link:
     """Connect to the door, again for AWAY_S if that fails. Who was in before hears no refusal but a final one earlier."""
     path, end, pause_s = find_door(), time.monotonic() + AWAY_S, AGAIN_S
     if path == JOB_DOOR and os.path.isfile(path):  # the node has covered the socket
@@ -644,6 +664,8 @@ def connect(*, was_in: bool = False, headers: bool = False) -> Link:
         except FileNotFoundError:
             raise ConnectionError("no topics can be reached here; log in first: xos login USER@VO") from None
         except OSError as error:
+            if isinstance(error, _CoreNeeded) and not waits_for_core:
+                raise
             if time.monotonic() > end or (isinstance(error, _Refused) and not was_in):
                 raise ConnectionError(str(error) if isinstance(error, _Refused) else f"no topics can be reached here ({error}); try again") from None
         time.sleep(pause_s)
@@ -697,9 +719,11 @@ class _Publisher:
                     link.confirm()
                 except PermissionError:
                     raise
-                except OSError:
+                except OSError as error:
                     link.close()
                     self._link = None
+                    if isinstance(error, _CoreNeeded):
+                        raise ConnectionError(str(error)) from None
                 else:
                     return
 

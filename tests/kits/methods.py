@@ -195,6 +195,7 @@ XOSD = (
     Row("dir.publish",          "F F F F F F F P P"),
     Row("dir.put",              "F F F F F F F + P", lambda s: {"key": "osd.n2", "value": b"no record"}, then="usage"),
     Row("site.token",           "F + + + + + + + +", then="try-later: head of a site"),
+    Row("site.topics",          "F + + + + + + + +", then="try-later: head of a site"),
     Row("site.registry",        "F + + + + + + F F", then="try-later: head of a site"),
     Row("site.state",           "F F F F F F F F +"),
     Row("site.keys",            "F F F F F F F F F"),
@@ -666,6 +667,8 @@ AT_A_HEAD = (
     Row("site.token",           "F + F + + F", lambda s: s.token_request),
     Row("site.token",           "F + F + + F", lambda s: s.token_request | {"has_left": True}, variant="a former node"),
     Row("site.token",           "F + F F F F", lambda s: s.token_request | {"certificate": s.members_certificate}, variant="another's certificate"),
+    Row("site.topics",          "F + F F F F", lambda s: {"certificate": s.token_request["certificate"]}),  # no node has a ticket
+    Row("site.topics",          "F + F F F F", lambda s: {"certificate": s.members_certificate}, variant="another's certificate"),
     Row("site.registry",        "F + F F F F", lambda s: {"method": "standing_on"}),
     Row("site.state",           "F F F F + +"),
     Row("site.keys",            "F F F F + F", lambda s: {"id": s.site_id}),

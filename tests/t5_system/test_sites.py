@@ -11,6 +11,7 @@ import pytest
 from kits import direct, far_nodes, former_head, methods, site_callers, volume_work
 from kits.grid import Shell, until
 from kits.rootless import Lender
+from kits.site_topics import SiteTopics
 from kits.site_work import SiteWork
 from kits.sites import SETTLE_S, core_cut_off, site_lab, submit, vo_status, wait_on_fabric, wait_running
 from xtreemos.lab import store
@@ -270,6 +271,8 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
     until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
     work = SiteWork(sites, site="s2", head="n2", node="n4")
     work.prepare()
+    talk = SiteTopics(sites, head="n2", node="n4")
+    talk.prepare()
     shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
 
     def typed(command: str) -> str:
@@ -293,11 +296,13 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
                 assert word in until(functools.partial(typed, command), command, SETTLE_S).split()
             seen = health_of(sites, "n4", user=None)
             assert (seen["core"], seen["queue"][0], seen["backups"][0]) == (("fail", "0 of 1 up"), "fail", "unknown")
+            talk.use_without_the_core()
             work.run_every_kind()
             work.restore_after_a_death()
     finally:
         shell.end()
     patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")
+    talk.finish()
     work.finish()
     until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)
 

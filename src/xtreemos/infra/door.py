@@ -4,6 +4,8 @@ A program connects to a Unix socket and speaks NATS's own text protocol. The ker
 user, on a link for this program alone, and copies bytes from then on, those of the program through a `Screen`. It holds no keys. `keeper` started it, proves for it who
 the users are, and tells it which server answers: programs on any other one are cut, so that they connect again, instead of waiting for a frozen server.
 
+At a site with heads, a program has a link to each of two fabrics, and `branches` decides what goes where.
+
 Both arguments are descriptors. The door ends when it was idle for a while, or its keeper is gone; the next program has a new one started.
 """
 
@@ -11,11 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
@@ -28,6 +31,7 @@ from xtreemos.foundation.guestsockets import GuestSocket, start_interrupting, st
 from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 from xtreemos.infra import wire
+from xtreemos.infra.branches import CORE, SITE, Branch, Branches
 from xtreemos.infra.replies import Deliveries, Restrictions
 from xtreemos.infra.screen import SIEVES_TOPICS, BadMessage, Screen
 
@@ -44,6 +48,12 @@ WRITE_HIGH_BYTES: Final = 256 << 10
 LET_IN_S: Final = 10.0
 DIAL_S: Final = 3.0
 AGAIN_S: Final = 0.1
+FAILOVER_S: Final = 5.0
+"""At a site, publishers wait so long for another core node after one is lost. Then their messages stay within the site."""
+SECOND_BRANCH_S: Final = {CORE: 8.0, SITE: 3.0}
+"""How long a new program that has the other branch waits for this one, if its server is said to answer."""
+AGAIN_S_MAX: Final = {CORE: 5.0, SITE: 30.0}
+"""Between requests for a token that was not given. A head of release 0.4 never gives one."""
 FAREWELL_S: Final = 5.0
 """Who does not read what was sent before a link ended is cut."""
 
@@ -99,9 +109,11 @@ class Side(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._held = bytearray()
         self._news = asyncio.Event()
-        self._other: Side | None = None
-        self._screen: Screen | Deliveries | None = None
-        self._why_still: set[str] = set()
+        self._take: Callable[[bytes], None] | None = None
+        self._sources: list[Side] = []
+        """The sides whose bytes are written to this one."""
+        self._is_congested = False
+        self._why_still: set[object] = set()
         self.ended = asyncio.Event()
 
     # -- what asyncio calls
@@ -122,8 +134,8 @@ class Side(asyncio.BufferedProtocol):
             if (rest_s := self._user.spend(len(data), loop.time())) > 0:
                 self.hold("limit")
                 loop.call_later(rest_s, self.let_go, "limit")
-        if self._other is not None:
-            self._pass(self._other, data)
+        if self._take is not None:
+            self._take(data)
             return
         self._held += data
         if len(self._held) > wire.INFO_BYTES_MAX:
@@ -131,12 +143,14 @@ class Side(asyncio.BufferedProtocol):
         self._news.set()
 
     def pause_writing(self) -> None:
-        if self._other is not None:
-            self._other.hold("other side")
+        self._is_congested = True
+        for source in self._sources:
+            source.hold(self)
 
     def resume_writing(self) -> None:
-        if self._other is not None:
-            self._other.let_go("other side")
+        self._is_congested = False
+        for source in self._sources:
+            source.let_go(self)
 
     def connection_lost(self, _error: Exception | None) -> None:
         if self._user is not None:
@@ -146,13 +160,13 @@ class Side(asyncio.BufferedProtocol):
 
     # -- what the door does
 
-    def hold(self, why: str) -> None:
+    def hold(self, why: object) -> None:
         """Read nothing more until `let_go` was called for every reason."""
         if not self._why_still and self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
         self._why_still.add(why)
 
-    def let_go(self, why: str) -> None:
+    def let_go(self, why: object) -> None:
         """One reason to read nothing is over."""
         self._why_still.discard(why)
         if not self._why_still and self._transport is not None and not self._transport.is_closing():
@@ -176,14 +190,30 @@ class Side(asyncio.BufferedProtocol):
 
     def join(self, other: Side, screen: Screen | Deliveries | None = None, first: bytes = b"") -> None:
         """Copy everything to `other` from now on, beginning with the line `first` that was read already."""
-        self._other, self._screen = other, screen
-        self._pass(other, first + self._held)
+        other.throttle(self)
+        self.hand_to(functools.partial(self._pass, other, screen), first)
+
+    def hand_to(self, take: Callable[[bytes], None], first: bytes = b"") -> None:
+        """Call `take` with everything from now on, beginning with the line `first` that was read already."""
+        self._take = take
+        take(first + self._held)
         self._held.clear()
         self.let_go("lines")
 
-    def _pass(self, other: Side, data: bytes) -> None:
+    def throttle(self, source: Side) -> None:
+        """Read nothing from `source` while this side cannot write."""
+        self._sources.append(source)
+        if self._is_congested:
+            source.hold(self)
+
+    def release(self, source: Side) -> None:
+        """Undo `throttle`."""
+        self._sources.remove(source)
+        source.let_go(self)
+
+    def _pass(self, other: Side, screen: Screen | Deliveries | None, data: bytes) -> None:
         try:
-            other.write(self._screen.feed(data) if self._screen else data)
+            other.write(screen.feed(data) if screen else data)
         except BadMessage as error:
             self.hold("bad message")
             other.abort()
@@ -209,17 +239,152 @@ class Place:
     tls: ssl.SSLContext
     tls_name: str
 
+    @classmethod
+    def of(cls, told: Mapping[str, Any]) -> Place | None:
+        """Read the keeper's `{server, ca, tls_name}`; None if no server answers."""
+        if not told.get("server"):
+            return None
+        tls = ssl.create_default_context(cadata=str(told["ca"]))
+        tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        return cls(str(told["server"]), tls, str(told["tls_name"]))
+
+
+class SiteLink:
+    """The driver of one program's `Branches`. It keeps a link to each fabric, and makes a lost one again while the program stays."""
+
+    def __init__(self, door: Door, program: Side, uid: int, chosen: dict[str, Any]) -> None:
+        self._door, self._program, self._uid = door, program, uid
+        self._chosen = {**chosen, "verbose": False, "headers": True}
+        self._branches = Branches(door.site, chosen, door.core_tags)
+        self._servers: dict[Branch, Side] = {}
+        self._errors: dict[Branch, XosError] = {}
+        self._failover: asyncio.TimerHandle | None = None
+
+    async def run(self, first: bytes) -> None:
+        """Serve the program until it or its last server has ended. `first` is a line that was read already. Raises XosError."""
+        tasks = [asyncio.create_task(self._keep(branch), name=f"{branch} branch") for branch in (CORE, SITE)]
+        tasks.append(asyncio.create_task(self._serve(first)))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for failure in [task.exception() for task in done]:
+                if failure is not None:
+                    raise failure
+        finally:
+            self._program.hand_to(lambda _data: None)
+            if self._failover is not None:
+                self._failover.cancel()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _serve(self, first: bytes) -> None:
+        await self._wait_branches()
+        if CORE not in self._servers:
+            self._branches.give_up_core()
+        self._program.hand_to(functools.partial(self._take, self._branches.from_program), first)
+        await self._program.ended.wait()
+
+    async def _wait_branches(self) -> None:
+        """Wait for both branches, or for one if the other is not to be had. Raises XosError if neither is."""
+        door, since_s = self._door, asyncio.get_running_loop().time()
+
+        def lacks_site() -> bool:
+            return SITE in self._errors or (door.places[SITE] is None and (CORE in self._servers or CORE in self._errors))
+
+        def is_decided() -> bool:
+            has_core_answered = CORE in self._servers or door.is_core_off or (CORE in self._errors and lacks_site())
+            return has_core_answered and (SITE in self._servers or lacks_site())
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(since_s + LET_IN_S) as limit, door.changes:
+                await door.changes.wait_for(lambda: bool(self._servers) or is_decided())
+                limit.reschedule(since_s + SECOND_BRANCH_S[SITE if CORE in self._servers else CORE])
+                await door.changes.wait_for(is_decided)
+        if not self._servers:
+            why = self._errors[SITE].message if SITE in self._errors else "no head answers"
+            raise self._errors.get(CORE) or wire.CoreNeeded(f"no core node is reachable, and at site {door.site}: {why}", "try again")
+
+    async def _keep(self, branch: Branch) -> None:
+        """Keep one branch connected. It ends only with a refusal that is final."""
+        chosen, pause_s = self._chosen | ({"no_responders": False} if branch == SITE else {}), AGAIN_S
+        while True:
+            try:
+                server, token = await self._door.log_in(branch, self._uid, chosen)
+            except XosError as error:
+                if error.exit_code == EXIT_PERMISSION:
+                    raise
+                self._errors[branch] = error
+                await self._door.announce()
+                await asyncio.sleep(pause_s := min(2 * pause_s, AGAIN_S_MAX[branch]))
+                continue
+            self._errors.pop(branch, None)
+            pause_s = AGAIN_S
+            try:
+                self._attach(branch, server, token)
+                await self._door.announce()
+                await server.ended.wait()
+            finally:
+                server.hand_to(lambda _data: None)
+                self._door.let_go(server)
+            self._detach(branch)
+
+    def _attach(self, branch: Branch, server: Side, token: str) -> None:
+        if branch == CORE and self._failover is not None:
+            self._failover.cancel()
+        self._servers[branch] = server
+        self._branches.attach(branch, token)
+        self._program.throttle(server)
+        server.throttle(self._program)
+        server.hand_to(functools.partial(self._take, functools.partial(self._branches.from_server, branch)))
+
+    def _detach(self, branch: Branch) -> None:
+        server = self._servers.pop(branch)
+        self._program.release(server)
+        server.release(self._program)
+        self._branches.detach(branch)
+        if branch == CORE:
+            self._failover = asyncio.get_running_loop().call_later(FAILOVER_S, self._give_up_core)
+        self._carry_out()
+
+    def _give_up_core(self) -> None:
+        self._branches.give_up_core()
+        self._carry_out()
+
+    def _take(self, event: Callable[[bytes], None], data: bytes) -> None:
+        try:
+            event(data)
+            self._carry_out()
+        except BadMessage as error:
+            self._program.write(wire.refusal(error.line()))
+            self._program.close()
+
+    def _carry_out(self) -> None:
+        step = self._branches.step()
+        for branch, data in step.to_servers.items():
+            self._servers[branch].write(data)
+        if step.to_program:
+            self._program.write(step.to_program)
+        (self._program.hold if self._branches.is_full else self._program.let_go)("backlog")
+        if step.ends:
+            self._program.close()
+
 
 class Door:
     """The process."""
 
     def __init__(self, listener: socket.socket, line: socket.socket) -> None:
         self._users: dict[int, User] = {}
-        self._place: Place | None = None
+        self.places: dict[Branch, Place | None] = {CORE: None, SITE: None}
+        self.site = ""
+        """The name of this machine's site, if that has heads."""
+        self.core_tags: list[str] = []
+        """Of the latest token from a core node. They are the same for all members."""
+        self._core_off_at_s = 0.0
+        self._is_told = asyncio.Event()
         self._void = False
         self._vo = ""
-        self._moved = asyncio.Condition()
-        self._servers: dict[Side, str] = {}
+        self.changes = asyncio.Condition()
+        self._servers: dict[Side, tuple[Branch, str]] = {}
         self._keeper = rpc.over_unix(line, {"at": self._at}, ours_odd=True, label="the keeper of the door")
         self._stop_taking: Callable[[], None] = accept_each(listener, self._taken)
         self._changed = asyncio.Event()
@@ -242,22 +407,29 @@ class Door:
             await asyncio.wait(tasks, timeout=ORPHAN_S)
 
     async def _at(self, call: ServerCall) -> Any:
-        """The keeper says which server answers now ("": none), and if none does because the keeper's own credentials are `void`."""
-        server = str(call.params["server"])
-        if server:
-            tls = ssl.create_default_context(cadata=str(call.params["ca"]))
-            tls.minimum_version = ssl.TLSVersion.TLSv1_3
-            self._vo = str(call.params.get("vo", ""))
-            self._place = Place(server, tls, str(call.params["tls_name"]))
-        else:
-            self._place = None
+        """The keeper says which server answers now ("": none), and if none does because the keeper's own credentials are `void`. `site` says the same of a site's fabric."""
+        site = call.params.get("site") or {}
+        if self.places[CORE] is not None:
+            self._core_off_at_s = asyncio.get_running_loop().time() + FAILOVER_S
+        self.places = {CORE: Place.of(call.params), SITE: Place.of(site)}
+        self._vo, self.site = str(call.params.get("vo", self._vo)), str(site.get("name", ""))
         self._void = call.params.get("void") is True
-        async with self._moved:
-            self._moved.notify_all()
-        for side, used in list(self._servers.items()):
-            if used != server:
+        self._is_told.set()
+        await self.announce()
+        for side, (branch, used) in list(self._servers.items()):
+            if (place := self.places[branch]) is None or place.server != used:
                 side.abort()
         return {}
+
+    async def announce(self) -> None:
+        """Wake those who wait for `changes`."""
+        async with self.changes:
+            self.changes.notify_all()
+
+    @property
+    def is_core_off(self) -> bool:
+        """Whether no core node has answered for longer than a failover takes, or since this door has started."""
+        return self.places[CORE] is None and not self._void and asyncio.get_running_loop().time() >= self._core_off_at_s
 
     # -- programs
 
@@ -286,7 +458,15 @@ class Door:
             if len(user.links) > LINKS_EACH_MAX:
                 raise DoorFull(f"{LINKS_EACH_MAX} of your programs are connected to topics here, which is the most", "end some")
             async with asyncio.timeout(LET_IN_S):
-                server = await self._let_in(program, uid)
+                await self._is_told.wait()
+                first = await self._greet(program, wire.AT_A_SITE) if self.site else b""
+                chosen = wire.parse_greeting(first if wire.is_greeting(first) else b"")
+                if not self.site or wire.is_for_core_services(chosen):
+                    server = await self._let_in(program, uid, first)
+            if server is None:
+                program.write(b"+OK\r\n" if chosen.get("verbose", True) is True else b"")
+                await SiteLink(self, program, uid, chosen).run(b"" if wire.is_greeting(first) else first)
+                return
             ends = [asyncio.ensure_future(side.ended.wait()) for side in (program, server)]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             for end in ends:
@@ -294,66 +474,99 @@ class Door:
         except XosError as error:
             refused = "Authorization Violation: " if error.exit_code == EXIT_PERMISSION else ""  # libraries know these two words
             pending = "Authorization Pending: " if error.code == wire.Unconfirmed.code else ""  # `topics` waits for that
-            program.write(wire.refusal(refused + pending + error.line()))
+            needed = "Core Needed: " if error.code == wire.CoreNeeded.code else ""
+            program.write(wire.refusal(refused + pending + needed + error.line()))
         except TimeoutError:
             program.write(wire.refusal("the fabric cannot be reached; try again"))
         except ConnectionError:
             log.debug("a program of uid %d left before it was let in", uid)
         finally:
             if server is not None:
-                self._servers.pop(server, None)
-                server.close()
+                self.let_go(server)
             program.close()
 
-    async def _let_in(self, program: Side, uid: int) -> Side:
-        """Log a program in; returns its server's side. It has seen nothing but INFO until then, so another server or token can be tried unseen."""
-        first, refused = b"", ""
+    async def _greet(self, program: Side, info: Mapping[str, Any]) -> bytes:
+        """Send INFO, and return the program's first line."""
+        program.write(wire.info_line(info, self._vo))
+        return await program.line(wire.LINE_BYTES_MAX)
+
+    async def _let_in(self, program: Side, uid: int, first: bytes) -> Side:
+        """Join a program to the core's fabric, and return its server's side. `first` is its first line, if that was read already."""
+        if self.site and self.is_core_off:
+            needs = "ordered logs, shared objects and durable subscriptions need a core node, and none is reachable"
+            raise wire.CoreNeeded(needs, f"plain topics work within site {self.site}")
+        dialed = await self._dial(CORE)
+        try:
+            first = first or await self._greet(program, dialed[1])
+            greeting = first if wire.is_greeting(first) else b""
+            chosen = wire.parse_greeting(greeting)
+        except BaseException:
+            self._drop(dialed[0])
+            raise
+        server, token = await self.log_in(CORE, uid, chosen, dialed=dialed, say=program.write)
+        restrictions = Restrictions(wire.tags(token))
+        server.join(program, Deliveries(restrictions) if restrictions else None)
+        allowed, denied = wire.publish_rights(token)
+        screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied, restrictions)
+        program.join(server, screen, b"" if greeting else first)
+        return server
+
+    async def log_in(
+        self,
+        branch: Branch,
+        uid: int,
+        chosen: Mapping[str, Any],
+        *,
+        dialed: tuple[Side, dict[str, Any]] | None = None,
+        say: Callable[[bytes], None] = lambda _line: None,
+    ) -> tuple[Side, str]:
+        """Return a link on which a user is logged in, and its token. Other servers and tokens are tried unseen by the program.
+
+        `say` gets the server's answer to the CONNECT. Raises the keeper's refusal.
+        """
+        refused = ""
         while True:
-            server, info = await self._dial()
+            server, info = dialed or await self._dial(branch)
             try:
-                if not first:
-                    program.write(wire.info_line(info, self._vo))
-                    first = await program.line(wire.LINE_BYTES_MAX)
-                greeting = first if wire.is_greeting(first) else b""
-                proof = await self._keeper.call("prove", {"uid": uid, "nonce": info["nonce"], "refused": refused})
-                server.write(wire.connect_line(greeting, token=proof["token"], signature=proof["signature"], name=f"topics of {proof['user']}"))
-                if await self._is_taken(server, program):
-                    restrictions = Restrictions(wire.tags(proof["token"]))
-                    server.join(program, Deliveries(restrictions) if restrictions else None)
-                    allowed, denied = wire.publish_rights(proof["token"])
-                    screen = None if allowed == [SIEVES_TOPICS] else Screen(allowed, denied, restrictions)
-                    program.join(server, screen, b"" if greeting else first)
-                    return server
-                refused = proof["token"]
+                proof = await self._keeper.call("prove", {"uid": uid, "nonce": info["nonce"], "refused": refused, "branch": branch})
+                token: str = proof["token"]
+                server.write(wire.connect_line(chosen, token=token, signature=proof["signature"], name=f"topics of {proof['user']}"))
+                if await self._is_taken(server, say):
+                    if branch == CORE:
+                        self.core_tags = wire.tags(token)
+                    return server, token
             except BaseException:
                 self._drop(server)
                 raise
             self._drop(server)
+            if refused:
+                await asyncio.sleep(AGAIN_S)
+            dialed, refused = None, token
 
-    async def _is_taken(self, server: Side, program: Side) -> bool:
-        """Tell whether the server has let us in. What it says to the program's CONNECT is passed on."""
+    async def _is_taken(self, server: Side, say: Callable[[bytes], None]) -> bool:
+        """Tell whether the server has let us in."""
         server.write(b"PING\r\n")
         try:
             while not (answer := await server.line(wire.LINE_BYTES_MAX)).startswith(b"PONG"):
                 if answer.startswith(b"-ERR"):
                     log.info("the fabric refused a program: %s", answer.decode(errors="replace").strip())
                     return False
-                program.write(answer)
+                say(answer)
         except ConnectionError:
             return False
         return True
 
-    async def _dial(self) -> tuple[Side, dict[str, Any]]:
+    async def _dial(self, branch: Branch) -> tuple[Side, dict[str, Any]]:
         """Connect to the server that the keeper names, waiting for its word if there is none; again until one answers."""
         while True:
-            async with self._moved:
-                await self._moved.wait_for(lambda: self._place is not None or self._void)
-                place = self._place
+            async with self.changes:
+                await self.changes.wait_for(lambda: self.places[branch] is not None or self._void)
+                place = self.places[branch]
             if place is None:
                 raise PermissionRefused("the VO takes the session by which you are here no more", "log in again: xos login USER@VO")
             host, _, port = place.server.rpartition(":")
             side = Side()
-            self._servers[side] = place.server
+            self._servers[side] = branch, place.server
             try:
                 async with asyncio.timeout(DIAL_S):
                     sock = await reached_by(None, host, int(port), DIAL_S)
@@ -366,6 +579,11 @@ class Door:
             except BaseException:
                 self._drop(side)
                 raise
+
+    def let_go(self, server: Side) -> None:
+        """Close a link to a server once what was written has gone out."""
+        self._servers.pop(server, None)
+        server.close()
 
     def _drop(self, server: Side) -> None:
         self._servers.pop(server, None)

@@ -11,11 +11,13 @@ import contextlib
 import logging
 import os
 import socket
+import ssl
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -44,10 +46,26 @@ Vouch = Callable[[int, str], Awaitable[tuple[str, Credentials]]]
 """(uid, a token that the servers refused, or "") -> (user, what to show for them). Raises for who is no member."""
 
 
+@dataclass(frozen=True)
+class SiteWay:
+    """The way to the topics of a site with heads: our own connection to its fabric, and who proves users there."""
+
+    name: str
+    fabric: Fabric
+    vouch: Vouch
+
+    def told(self) -> dict[str, str]:
+        """Return what the door needs to reach the site's server. It trusts the CA that our own connection trusts now."""
+        settings, state = self.fabric.settings, self.fabric.state
+        tls = settings.latest_tls() if settings.latest_tls else settings.tls
+        ca = "".join(map(ssl.DER_cert_to_PEM_cert, tls.get_ca_certs(binary_form=True)))
+        return {"name": self.name, "server": state.server if state.connected else "", "ca": ca, "tls_name": settings.tls_name}
+
+
 class Keeper:
     """The door of one VO, on this machine or of this session."""
 
-    def __init__(self, path: Path, fabric: Fabric, ca: str, vouch: Vouch, *, vo: str, mode: int) -> None:
+    def __init__(self, path: Path, fabric: Fabric, ca: str, vouch: Vouch, *, vo: str, mode: int, site: SiteWay | None = None) -> None:
         """Make it; `run` opens it.
 
         Args:
@@ -57,6 +75,7 @@ class Keeper:
             vouch: proves users.
             vo: whose topics these are; programs are told.
             mode: who may connect, by the socket's permissions.
+            site: of this machine, if it has heads.
         """
         self._path = path
         self._fabric = fabric
@@ -64,6 +83,7 @@ class Keeper:
         self._vouch = vouch
         self._vo = vo
         self._mode = mode
+        self._site = site
 
     async def run(self) -> None:
         """Let programs in, for ever. When this is cancelled a door that is open serves its programs for some seconds more."""
@@ -78,9 +98,10 @@ class Keeper:
                 while True:
                     await _readable(listener.fileno())
                     since = time.monotonic()
-                    was_resting = self._fabric.is_resting
+                    # At a site, a door that hears of no core node keeps messages within the site at once.
+                    is_unsure = self._fabric.is_resting or (self._site is not None and not self._fabric.state.connected)
                     with self._fabric.held():
-                        if was_resting:
+                        if is_unsure:
                             with contextlib.suppress(XosError):  # the door tells its programs
                                 await self._fabric.confirm()
                         code = await self._open(listener)
@@ -100,7 +121,8 @@ class Keeper:
                 env={**os.environ, "PYTHONPATH": str(modules())}, cwd="/",
             )  # fmt: skip
         door = rpc.over_unix(ours, {"prove": self._prove}, ours_odd=False, label="the door to topics")
-        telling = asyncio.create_task(self._tell(door), name="door")
+        fabrics = [self._fabric, *([self._site.fabric] if self._site else [])]
+        telling = [asyncio.create_task(self._tell(door, fabric), name="door") for fabric in fabrics]
         ended = exit_descriptor(process.pid, lambda: process.poll() is not None)
         try:
             await _readable(ended)
@@ -110,15 +132,19 @@ class Keeper:
             raise
         finally:
             os.close(ended)
-            telling.cancel()
+            for task in telling:
+                task.cancel()
             door.close()
 
-    async def _tell(self, door: Peer) -> None:
-        """Tell the door which server answers, now and after each change."""
-        async for state in self._fabric.states():
+    async def _tell(self, door: Peer, watched: Fabric) -> None:
+        """Tell the door which servers answer, now and after each change of `watched`."""
+        async for _change in watched.states():
+            state = self._fabric.state
             told: dict[str, Any] = {"server": state.server, "ca": self._ca, "tls_name": self._fabric.settings.tls_name, "vo": self._vo}
             if not state.connected:
-                told = {"server": "", "void": REFUSED in state.reason}
+                told = {"server": "", "void": REFUSED in state.reason, "vo": self._vo}
+            if self._site is not None:
+                told["site"] = self._site.told()
             try:
                 await door.call("at", told)
             except XosError as error:
@@ -127,7 +153,8 @@ class Keeper:
 
     async def _prove(self, call: ServerCall) -> Any:
         """Sign a server's nonce for the program of `uid`."""
-        user, shown = await self._vouch(int(call.params["uid"]), str(call.params.get("refused", "")))
+        vouch = self._site.vouch if self._site is not None and call.params.get("branch") == "site" else self._vouch
+        user, shown = await vouch(int(call.params["uid"]), str(call.params.get("refused", "")))
         signature = nonce_signer(shown.key)(str(call.params["nonce"]))
         return {"user": user, "token": shown.token, "signature": signature.decode()}
 

@@ -16,6 +16,8 @@ RESTRICTED: Final = "restricted:"
 OPEN: Final = "open:"
 UNNAMED_RESTRICTED: Final = "unnamed:restricted"
 """The tags of a token: two prefixes for the first words that the rules name, and one tag for all other words."""
+NOT_LOCAL: Final = "unnamed:private"
+"""The tag that keeps all other words from the fabrics of sites, because some members may not listen to them (`branches`)."""
 SHORT_PAYLOADS: Final = b"|".join(rb"%d\r\n.{%d}" % (size, size) for size in range(128))
 """Matches a size below 128, the end of its line, and that many bytes."""
 _NOT_TOPICS: Final = ("_INBOX", "$JS", "$vo")

@@ -28,7 +28,7 @@ _PLAIN_RUN = re.compile(
     rb"(?:PUB [^$\s]\S* (?:" + SHORT_PAYLOADS + rb")\r\n)*", re.DOTALL
 )  # `*+` ends inside a message in Python 3.11.2
 """Short messages with nothing to check, which come by the hundred thousand: one match skips a whole run of them."""
-_SERVERS_HEADERS = re.compile(rb"nats-trace-dest|nats-request-info", re.IGNORECASE)
+SERVERS_HEADERS = re.compile(rb"nats-trace-dest|nats-request-info", re.IGNORECASE)
 """The first has the server publish on a subject, as a reply does. The second tells core nodes who asks, and is for the server to write."""
 # As in fabric.subjects, which would load the cryptography library into every door.
 _INBOX, _SERVERS_INBOX = b"_INBOX.", b"_R_."
@@ -118,5 +118,5 @@ class Screen:
             return _refused(reply)
         if reply and self._restrictions is not None and not self._restrictions.admits(subject, reply):
             return _refused(reply)
-        found = _SERVERS_HEADERS.search(headers)
+        found = SERVERS_HEADERS.search(headers)
         return _refused(found[0]) if found else None

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from xtreemos.errors import TryLater, UsageError
+from xtreemos.errors import TryLater, Unreachable, UsageError
 
 LINE_BYTES_MAX: Final = 4096
 """Of a program's first line; a server takes no longer one either."""
@@ -22,6 +22,10 @@ CHOSEN: Final = ("verbose", "pedantic", "headers", "no_responders", "echo")
 """Fields of CONNECT that a program decides; what it leaves out the server decides, as it always does."""
 QUIET: Final = {"verbose": False, "pedantic": False}
 """For a program that says no CONNECT."""
+OUR_CLIENT: Final = "xos"
+"""The `lang` in the CONNECT of `xtreemos.topics`."""
+AT_A_SITE: Final = {"server_id": "door", "version": "2.15.0", "proto": 1, "headers": True, "max_payload": 1 << 20}
+"""The INFO for a program that is connected to two servers (`branches`). All servers that we run offer this much."""
 
 
 class BadGreeting(UsageError):
@@ -34,6 +38,13 @@ class Unconfirmed(TryLater):
     """No core node confirms yet that this user has a job or a login on this node; the program was not let in to topics."""
 
     code = "user-unconfirmed"
+
+
+class CoreNeeded(Unreachable):
+    """No core node is reachable. Without one, a site has only plain publishing and subscribing on unrestricted topics."""
+
+    code = "core-needed"
+    definite = True
 
 
 def parse_info(line: bytes) -> dict[str, Any]:
@@ -55,11 +66,8 @@ def is_greeting(line: bytes) -> bool:
     return line[:8].upper().startswith(b"CONNECT ") or line.strip().upper() == b"CONNECT"
 
 
-def connect_line(greeting: bytes, *, token: str, signature: str, name: str) -> bytes:
-    """Return the CONNECT line for the server: our proof of who the user is, and of the program's `greeting` (its own CONNECT, or b"") what it may choose.
-
-    `protocol` is 0: with 1 the server would tell the program of other servers.
-    """
+def parse_greeting(greeting: bytes) -> dict[str, Any]:
+    """Return the fields of a program's CONNECT, which is b"" if it has sent none. Raises BadGreeting."""
     chosen: Any = QUIET
     if greeting:
         try:
@@ -68,6 +76,19 @@ def connect_line(greeting: bytes, *, token: str, signature: str, name: str) -> b
             chosen = None
     if not isinstance(chosen, dict):
         raise BadGreeting("CONNECT is not followed by a JSON object", "send: CONNECT {}")
+    return chosen
+
+
+def is_for_core_services(chosen: Mapping[str, Any]) -> bool:
+    """Tell whether a CONNECT is that of logs, durable subscriptions or filters. In every release, only they make our client ask for headers."""
+    return chosen.get("lang") == OUR_CLIENT and chosen.get("headers") is True
+
+
+def connect_line(chosen: Mapping[str, Any], *, token: str, signature: str, name: str) -> bytes:
+    """Return the CONNECT line for the server: our proof of who the user is, and those of the `chosen` fields that a program may choose.
+
+    `protocol` is 0: with 1 the server would tell the program of other servers.
+    """
     said = {field: chosen[field] for field in CHOSEN if isinstance(chosen.get(field), bool)}
     return b"CONNECT " + _dump({**said, "protocol": 0, "lang": "xos", "version": "1", "name": name, "jwt": token, "sig": signature}) + b"\r\n"
 
@@ -91,6 +112,11 @@ def refusal(text: str) -> bytes:
     """Return the line by which a program hears why it is not let in."""
     plain = "".join(char if char.isprintable() and char != "'" else " " for char in text)
     return f"-ERR '{plain}'\r\n".encode()
+
+
+def core_needed(action: str, subject: bytes) -> bytes:
+    """Return the error for one operation that needs a core node. Clients keep their connection only after a permissions violation."""
+    return refusal(f'Permissions Violation while no core node is reachable, for {action} to "{subject.decode(errors="replace")}"')
 
 
 def _dump(value: Mapping[str, Any]) -> bytes:

@@ -32,6 +32,13 @@ class TokenRequest(msgspec.Struct, frozen=True):
     has_left: bool = False
 
 
+class TopicsRequest(msgspec.Struct, frozen=True):
+    """The parameters of `site.topics`. Only a node shows a `ticket`."""
+
+    certificate: bytes
+    ticket: bytes = b""
+
+
 class SiteToken(msgspec.Struct, frozen=True):
     """The answer to `site.token`: a JWT, the seed of its key, the CA of the site's servers, and `SiteKeys.keys_at`."""
 

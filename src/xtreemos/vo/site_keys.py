@@ -11,7 +11,7 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -22,6 +22,7 @@ from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.vo.founding import GridSecrets, found_grid
 from xtreemos.vo.model import CREDENTIAL_S_MAX, Record, Revocation
+from xtreemos.vo.topicrights import ANOTHER, at_sites, restrictions
 
 CLIENT_ROLES: Final = ("member", "node")
 Roles = Mapping[str, str]
@@ -36,6 +37,16 @@ def grid_name(site_id: str) -> str:
 def inbox_id(secret: bytes) -> str:
     """Return the id of a member's inbox. Only the holder of the secret gets a token that reads it."""
     return hashlib.sha256(secret).hexdigest()[:32]
+
+
+class TopicTerms(NamedTuple):
+    """The first words that the VO's rules name, and a digest of everything that decides who may use the site's topics.
+
+    The key that signs tokens is derived from the digest. A change therefore voids all tokens, on every head alike and without a clock.
+    """
+
+    named: frozenset[str]
+    digest: str
 
 
 class SiteKeys(Record, frozen=True, kw_only=True):
@@ -76,7 +87,7 @@ class SiteKeys(Record, frozen=True, kw_only=True):
 
     @property
     def account(self) -> str:
-        """The public key of the one account in the site's fabric."""
+        """The public key of the account that has the site's streams."""
         return self.first_account or self._derived(KeyKind.ACCOUNT, "account").public
 
     def account_token(self, roles: Roles, revocations: Iterable[Revocation], now: int) -> str:
@@ -84,7 +95,6 @@ class SiteKeys(Record, frozen=True, kw_only=True):
 
         A key is void up to the end of its certificate: a head that was cut off may have issued a token after the revocation.
         """
-        ends = {serial: end for one in revocations if now < (end := one.keys_until or one.until) for serial in one.serials}
         names = ("service", *(CLIENT_ROLES if roles else ()))
         return jwt.mint_account(
             KeyPair.from_seed(self.grid.signing_seed),
@@ -96,8 +106,44 @@ class SiteKeys(Record, frozen=True, kw_only=True):
             ],
             limits=jwt.AccountLimits(),
             mappings=subjects.guard_mappings(),
-            revocations={self._client_key(serial).public: end for serial, end in ends.items()},
+            revocations=self._void_keys(revocations, now),
         )
+
+    def _void_keys(self, revocations: Iterable[Revocation], now: int) -> dict[str, int]:
+        ends = {serial: end for one in revocations if now < (end := one.keys_until or one.until) for serial in one.serials}
+        return {self._client_key(serial).public: end for serial, end in ends.items()}
+
+    def topics_account_token(self, terms: TopicTerms, revocations: Iterable[Revocation], now: int) -> str:
+        """Make the JWT of the account of the site's topics. It stores nothing, and shares nothing with another account."""
+        return jwt.mint_account(
+            KeyPair.from_seed(self.grid.signing_seed),
+            account=self._topics_account,
+            name=f"{self.grid.name} topics",
+            now=now,
+            scopes=[jwt.Scope(self._topics_key(terms).public, "topics", at_sites(terms.named))],
+            revocations=self._void_keys(revocations, now),
+        )
+
+    def for_topics(self, caller: Caller, user: str, terms: TopicTerms, *, now: int, expires_at: int) -> Credentials:
+        """Make the credentials with which a verified member, or a node in the name of `user`, uses the site's topics."""
+        key, tags = self._client_key(caller.serial), restrictions(terms.named, lambda word: word == ANOTHER)
+        token = jwt.mint_user(
+            self._topics_key(terms),
+            account=self._topics_account,
+            user=key.public,
+            name=user,
+            now=now,
+            expires_at=expires_at,
+            tags=tags,
+        )
+        return Credentials(token, key)
+
+    @property
+    def _topics_account(self) -> str:
+        return self._derived(KeyKind.ACCOUNT, "topics").public
+
+    def _topics_key(self, terms: TopicTerms) -> KeyPair:
+        return self._derived(KeyKind.ACCOUNT, f"topics {terms.digest}")
 
     def for_head(self, node: str, now: int) -> Credentials:
         """Make credentials with the role `service`."""

@@ -65,6 +65,12 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
     )
 
 
+def at_sites(named: Iterable[str]) -> Permissions:
+    """Return what every token for a site's fabric allows: the topics that the rules do not name, and nothing of requests or services."""
+    denied = (*(pattern for word in sorted(named) for pattern in (word, f"{word}.>")), f"{INBOX}>", f"{GROUPS}.>", f"{OTHERS}.>", *SERVERS_OWN)
+    return Permissions(pub_allow=(EVERYTHING,), sub_allow=(EVERYTHING,), pub_deny=denied, sub_deny=denied)
+
+
 def restrictions(named: Iterable[str], is_open: Judge) -> list[str]:
     """Return the tags by which a member's proxy knows the restricted topics (`infra.replies`). `is_open`: all members may publish there."""
     tags = [(replies.OPEN if is_open(word) else replies.RESTRICTED) + word for word in sorted(named)]

@@ -10,6 +10,7 @@ VO admits them.
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import logging
 import time
@@ -23,15 +24,16 @@ from xtreemos import names
 from xtreemos.errors import PermissionRefused, RemoteError, Unreachable, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
-from xtreemos.fabric.errors import BadToken
+from xtreemos.fabric.errors import BadKey, BadToken
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.foundation import releases
+from xtreemos.infra.replies import NOT_LOCAL, UNNAMED_RESTRICTED
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed, Revoked
-from xtreemos.vo.model import CREDENTIAL_S_MAX, Issue, User
-from xtreemos.vo.topicrights import OF_SIEVES, account_key, permissions, restrictions
+from xtreemos.vo.model import CREDENTIAL_S_MAX, Issue, PublicUser, User
+from xtreemos.vo.topicrights import ANOTHER, EVERYTHING, OF_SIEVES, account_key, permissions, restrictions
 
 log = logging.getLogger(__name__)
 
@@ -139,16 +141,30 @@ async def _issues(desk: Desk, caller: Caller) -> tuple[Issue, ...]:
 async def _rights(desk: Desk, user: User) -> tuple[jwt.Permissions, list[str]]:
     """Return the permissions and the tags of a member's token."""
     held = await desk.registry.rules.get("vo")
-    if held is None or not held.record.text.strip():
+    return rights_by(held.record.text if held else "", desk.vo, user, desk.clock())
+
+
+def named_in(rules_text: str) -> frozenset[str]:
+    """Return the first words of the topics that the VO's rules name."""
+    if not rules_text.strip():
+        return frozenset()
+    from xtreemos.vo import policy  # see `rights_by`
+
+    return policy.load_vo(rules_text).topics
+
+
+def rights_by(rules_text: str, vo: str, user: User | PublicUser, now: float) -> tuple[jwt.Permissions, list[str]]:
+    """Return the permissions and the tags that the VO's rules give a member at the core's fabric."""
+    if not rules_text.strip():
         return permissions((), lambda _word: True, lambda _word: True), []
     from xtreemos.vo import policy  # Cedar costs 15 MB: a core node of a VO without rules needs none of it
 
-    rules, hour = policy.load_vo(held.record.text), time.localtime(desk.clock())
+    rules, hour = policy.load_vo(rules_text), time.localtime(now)
 
     def judge(action: policy.Action, name: str, roles: tuple[str, ...], groups: tuple[str, ...]) -> Callable[[str], bool]:
         def may(word: str) -> bool:
             request = policy.Request(
-                user=name, vo=desk.vo, action=action, node="", roles=roles, groups=groups, core=True, topic=word,
+                user=name, vo=vo, action=action, node="", roles=roles, groups=groups, core=True, topic=word,
                 hour=hour.tm_hour, weekday=hour.tm_wday + 1,
             )  # fmt: skip
             return policy.decide(request, policy.no_rules("user"), rules, policy.no_rules("site")).allowed
@@ -157,9 +173,20 @@ async def _rights(desk: Desk, user: User) -> tuple[jwt.Permissions, list[str]]:
 
     who = user.name, user.roles, user.groups
     # Judging every member would take too long. These two stand for those whom a rule omits, and for those whose group it names.
-    others = [judge("publish", NOBODY, ("member",), groups) for groups in {(), tuple(sorted(rules.groups))}]
-    tags = restrictions(rules.topics, lambda word: all(may(word) for may in others))
+    others = [(NOBODY, ("member",), groups) for groups in {(), tuple(sorted(rules.groups))}]
+    tags = restrictions(rules.topics, lambda word: all(judge("publish", *other)(word) for other in others))
+    if not all(judge("listen", *other)(ANOTHER) for other in others):
+        tags.append(NOT_LOCAL)
     return permissions(rules.topics, judge("publish", *who), judge("listen", *who)), tags
+
+
+def check_local(rules_text: str, vo: str, user: PublicUser | None, now: float) -> None:
+    """Raise NotAllowed unless a member may have the one kind of token that a site's fabric has (`topicrights.at_sites`)."""
+    if user is None or user.state != "active":
+        raise NotAllowed(f"the user is no active member of VO {vo}")
+    rights, tags = rights_by(rules_text, vo, user, now)
+    if NOT_LOCAL in tags or UNNAMED_RESTRICTED in tags or EVERYTHING not in rights.pub_allow or EVERYTHING not in rights.sub_allow:
+        raise NotAllowed(f"the VO's rules restrict all topics of {user.name}")
 
 
 @dataclass
@@ -171,14 +198,10 @@ class _Held:
     expires_at: float
 
 
-class TopicTokens:
-    """The tokens that one agent or node holds, by user."""
+class Tokens(abc.ABC):
+    """The tokens for one fabric that an agent or node holds, by user."""
 
-    def __init__(self, cda: Callable[[], CdaClient], issued: Callable[[], Issued], by_ticket: ByTicket | None = None) -> None:
-        """`issued`: our own credentials of the VO, now. A node gives `by_ticket`, which is tried first."""
-        self._cda = cda
-        self._issued = issued
-        self._by_ticket = by_ticket
+    def __init__(self) -> None:
         self._held: dict[str, _Held] = {}
         self._asking: dict[str, asyncio.Lock] = {}
 
@@ -204,6 +227,43 @@ class TopicTokens:
                 log.info("the token for the topics of %s is not renewed yet: %s", user or "this session", error)
                 held.due_at = min(held.expires_at, time.time() + RENEW_AGAIN_S)
             return held.shown
+
+    @abc.abstractmethod
+    async def _fetch(self, user: str, last: str) -> _Held:
+        """Get a new token. `last` is the previous one, or ""."""
+
+
+class SiteTokens(Tokens):
+    """The tokens for a site's fabric. `ask` calls `site.topics` for a user."""
+
+    def __init__(self, ask: Callable[[str], Awaitable[Any]]) -> None:
+        super().__init__()
+        self._ask = ask
+
+    async def _fetch(self, user: str, _last: str) -> _Held:
+        """Raise only Unreachable: no refusal of a head is final, because a core node may still admit the user."""
+        asked_at = time.time()
+        try:
+            answer = await self._ask(user)
+            shown = Credentials(answer["token"], KeyPair.from_seed(answer["seed"], KeyKind.USER))
+            expires_at = jwt.decode(shown.token).expires_at
+        except (BadKey, BadToken, LookupError, TypeError, AttributeError) as error:
+            raise Unreachable("a head has sent a malformed token for topics") from error
+        except XosError as error:
+            is_old = error.code == "no-such-method"
+            raise Unreachable("its head is of a release without topics" if is_old else error.message) from error
+        return _Held(shown, asked_at + (expires_at - asked_at) * RENEW_AT, expires_at)
+
+
+class TopicTokens(Tokens):
+    """The tokens for the core's fabric."""
+
+    def __init__(self, cda: Callable[[], CdaClient], issued: Callable[[], Issued], by_ticket: ByTicket | None = None) -> None:
+        """`issued`: our own credentials of the VO, now. A node gives `by_ticket`, which is tried first."""
+        super().__init__()
+        self._cda = cda
+        self._issued = issued
+        self._by_ticket = by_ticket
 
     async def _fetch(self, user: str, last: str) -> _Held:
         key, asked_at = self._issued().keys.nats, time.time()

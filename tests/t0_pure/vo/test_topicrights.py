@@ -188,14 +188,14 @@ async def test_what_is_revoked_is_void_for_topics_too(world):
 
 
 def test_a_program_decides_how_it_speaks_and_not_who_it_is():
-    said = wire.connect_line(b'CONNECT {"jwt":"x","sig":"y","user":"root","name":"z","verbose":true,"headers":true,"protocol":1}\r\n', token="T", signature="S", name="N")
+    said = wire.connect_line(wire.parse_greeting(b'CONNECT {"jwt":"x","sig":"y","user":"root","name":"z","verbose":true,"headers":true,"protocol":1}\r\n'), token="T", signature="S", name="N")
     assert json.loads(said[8:]) == {"verbose": True, "headers": True, "protocol": 0, "lang": "xos", "version": "1", "name": "N", "jwt": "T", "sig": "S"}
 
 
 @pytest.mark.parametrize("line", [b"CONNECT nonsense\r\n", b"CONNECT []\r\n", b"CONNECT {\r\n"])
 def test_a_greeting_that_cannot_be_read_is_refused(line):
     with pytest.raises(wire.BadGreeting):
-        wire.connect_line(line, token="", signature="", name="")
+        wire.parse_greeting(line)
 
 
 def test_a_program_hears_nothing_of_servers_and_log_ins():

@@ -80,14 +80,14 @@ from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
 from xtreemos.foundation.ownaccount import is_grid_account
 from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
-from xtreemos.infra.keeper import Keeper
+from xtreemos.infra.keeper import Keeper, SiteWay
 from xtreemos.names import ISOLATION_FACT
 from xtreemos.transfer import sealed
 from xtreemos.vo import limits
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import VoDissolved
 from xtreemos.vo.grid import VoEntry, load_grid, own_node
-from xtreemos.vo.topics import TopicTokens
+from xtreemos.vo.topics import SiteTokens, Tokens, TopicTokens
 from xtreemos.xtreemfs.errors import NoFilesHere
 from xtreemos.xtreemfs.move_orders import order_in
 
@@ -290,7 +290,7 @@ class Agent:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)
 
     async def _serve_topics(self) -> None:
-        """Topics and personal nodes are on the core's fabric, so a session at another site has a second connection for them."""
+        """Personal nodes and the topics of other sites are on the core's fabric, so a session at another site has a second connection for them."""
         while True:
             site = self.session.site
             async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
@@ -308,15 +308,20 @@ class Agent:
 
     def _topics(self, fabric: Fabric) -> Keeper:
         """Return who keeps the door by which programs of ours outside of jobs reach the VO's topics."""
-        tokens = TopicTokens(lambda: self.session.cda, lambda: self.session.issued)
+        session = self.session
+        at_core = TopicTokens(lambda: session.cda, lambda: session.issued)
+        at_site = SiteTokens(lambda _user: session.ask_head("site.topics", {"certificate": session.credentials.x509[0]}))
 
-        async def vouch(uid: int, refused: str) -> tuple[str, Credentials]:
+        async def vouch(tokens: Tokens, uid: int, refused: str) -> tuple[str, Credentials]:
             if uid != os.getuid():
                 raise PermissionRefused("this is the session of another user of this machine", "log in: xos login USER@VO")
             return self.session.credentials.name, await tokens.get("", refused=refused)
 
         path, document = self.directory / f"topics-{self.session.entry.vo}.sock", self.session.issued.trust.document
-        return Keeper(path, fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
+        site = None if fabric is self.fabric else SiteWay(session.site, self.fabric, functools.partial(vouch, at_site))
+        return Keeper(
+            path, fabric, document.fabric_ca, functools.partial(vouch, at_core), vo=session.entry.vo, mode=0o600, site=site
+        )
 
     def _failed(self, task: asyncio.Task[Any]) -> None:
         log.critical("task %s failed", task.get_name(), exc_info=task.exception())

@@ -16,7 +16,7 @@ from xtreemos.errors import RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation import releases
-from xtreemos.foundation.placed import ASKED_MAX, Answer, Claim, Grant, Question
+from xtreemos.foundation.placed import ASKED_MAX, GRACE_S, Answer, Claim, Grant, Question
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.sites import CORE_SITE
@@ -81,6 +81,13 @@ async def _ask_sites(runtime: VoRuntime, question: Question, late: Late) -> Answ
     sites = claims.questions(paths)
     answers = await asyncio.gather(*map(ask, sites, sites.values()))
     return claims.combined(paths, {site: one for site, one in zip(sites, answers, strict=True) if one is not None})
+
+
+async def is_placed_at_site(runtime: VoRuntime, claim: Claim) -> bool:
+    """On a head: tell whether a job's ticket counts on a node of this site. If the site's own manager has placed the job, its origin is not asked."""
+    own = [step for path in claims.paths_of(claim, runtime.site_of) for site, step in path if site == runtime.site]
+    answer = await _ask_site(runtime, runtime.site, own, GRACE_S)
+    return bool(answer and any(answer.grants)) or (await ask_manager(runtime, Question([claim]))).grants[0] is not None
 
 
 async def ask_manager(runtime: VoRuntime, question: Question, late: Late | None = None) -> Answer:

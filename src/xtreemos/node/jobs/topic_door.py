@@ -5,6 +5,7 @@ In it are the door's socket and, for jobs that have nothing else of us, the batc
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -15,10 +16,10 @@ from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import modules, native
-from xtreemos.infra.keeper import SOCKET, Keeper
+from xtreemos.infra.keeper import SOCKET, Keeper, SiteWay
 from xtreemos.infra.wire import Unconfirmed
 from xtreemos.transfer import sealed
-from xtreemos.vo.topics import ByTicket, TicketNeeded, TopicTokens
+from xtreemos.vo.topics import ByTicket, SiteTokens, TicketNeeded, Tokens, TopicTokens
 
 if TYPE_CHECKING:
     from xtreemos.node.vo.runtime import VoRuntime
@@ -86,12 +87,11 @@ def furnish(paths: NodePaths, vo: str) -> Path:
     return folder / door
 
 
-def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts, by_ticket: ByTicket) -> Keeper:
-    """Return who keeps the door of a VO, its folder made."""
+def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts, by_ticket: ByTicket, at_site: SiteTokens) -> Keeper:
+    """Return who keeps the door of a VO, its folder made. `at_site` is used if the node's site has heads."""
     door = furnish(paths, runtime.vo)
-    tokens = TopicTokens(runtime.core, lambda: runtime.issued, by_ticket)
 
-    async def vouch(uid: int, refused: str) -> tuple[str, Credentials]:
+    async def vouch(tokens: Tokens, uid: int, refused: str) -> tuple[str, Credentials]:
         account = accounts.by_uid(uid)
         if account is None or account.vo != runtime.vo:
             raise PermissionRefused(
@@ -104,4 +104,6 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts, by_tick
                 raise
             raise Unconfirmed(error.message, error.hint) from error  # an agent may bring a ticket, or a manager return
 
-    return Keeper(door, runtime.core_fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)
+    at_core, ca = TopicTokens(runtime.core, lambda: runtime.issued, by_ticket), runtime.issued.trust.document.fabric_ca
+    site = None if runtime.fabric is runtime.core_fabric else SiteWay(runtime.site, runtime.fabric, partial(vouch, at_site))
+    return Keeper(door, runtime.core_fabric, ca, partial(vouch, at_core), vo=runtime.vo, mode=0o666, site=site)

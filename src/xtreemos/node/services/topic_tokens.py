@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import RemoteError, XosError
+from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall, params_as
 from xtreemos.node.component import Component
 from xtreemos.node.files.servers import Files
@@ -68,10 +68,23 @@ class TopicAuthority(Component):
 async def serve_topics(runtime: VoRuntime, jobs: LocalJobs, prover: Prover, files: Files) -> None:
     """Keep the door to a VO's topics on this node, for ever."""
 
-    async def by_ticket(user: str, key: str, last: str) -> dict[str, Any] | None:
+    def tickets_of(user: str) -> Iterator[bytes]:
         stored = files.tickets_of_sessions(user, runtime.vo)  # they outlast xosd, and an agent may be away
         tickets = _distinct_valid(runtime, itertools.chain(prover.tickets_of(runtime.vo, user), stored.values()))
-        for ticket in itertools.islice(tickets, TICKETS_MAX):
+        return itertools.islice(tickets, TICKETS_MAX)
+
+    async def at_site(user: str) -> Any:
+        refusal: XosError = TryLater(f"node {runtime.node} has no valid ticket of {user}")
+        for ticket in tickets_of(user):
+            params = {"certificate": runtime.issued.credentials.x509[0], "ticket": ticket}
+            try:
+                return await runtime.ask_site(runtime.site, "site.topics", params)
+            except RemoteError as error:
+                refusal = error
+        raise refusal
+
+    async def by_ticket(user: str, key: str, last: str) -> dict[str, Any] | None:
+        for ticket in tickets_of(user):
             try:
                 return dict(await runtime.ask_core("topics.token", {"key": key, "ticket": ticket, "last": last}))
             except RemoteError as error:
@@ -80,7 +93,7 @@ async def serve_topics(runtime: VoRuntime, jobs: LocalJobs, prover: Prover, file
                     break
         return None
 
-    await keeper_for(jobs.paths, runtime, jobs.accounts, by_ticket).run()
+    await keeper_for(jobs.paths, runtime, jobs.accounts, by_ticket, topics.SiteTokens(at_site)).run()
 
 
 def _distinct_valid(runtime: VoRuntime, tickets: Iterable[bytes]) -> Iterator[bytes]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import hashlib
 import logging
 import secrets
 import time
@@ -37,9 +38,10 @@ from xtreemos.node.sites.files import HeadFiles, HeadRecord
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.vo.grid import SiteEntry
 from xtreemos.vo.model import Revocation
-from xtreemos.vo.revocation import is_revocation
+from xtreemos.vo.revocation import is_revocation, subject_key
 from xtreemos.vo.site_calls import connect_head
-from xtreemos.vo.site_keys import SiteKeys
+from xtreemos.vo.site_keys import SiteKeys, TopicTerms
+from xtreemos.vo.topics import named_in
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +70,8 @@ class Head:
         self.record: HeadRecord | None = None
         self.disk: FabricDisk | None = None
         self.is_ready = False
+        self.topic_terms: TopicTerms | None = None
+        """Those by which the servers admit tokens for topics."""
         self.serves = False
         """Whether the servers know the VO's revocations, so that tokens may be issued."""
 
@@ -277,17 +281,20 @@ class Head:
                 await asyncio.wait_for(lease.release(), AGAIN_S)
 
     async def _push_for_ever(self, system: SystemAccount, keys: SiteKeys) -> None:
-        """Keep the site's account in step with the VO's revocations and issuing keys."""
+        """Keep the site's accounts in step with the VO's revocations, issuing keys, rules and members."""
         runtime, changed = self._runtime, asyncio.Event()
 
         def hear(key: str, _value: bytes | None) -> None:
-            if is_revocation(key) or key == "trust.vo":
+            if is_revocation(key) or key in ("trust.vo", "rules.vo") or key.startswith("user."):
                 changed.set()
 
         async def push() -> None:
             revocations = [Revocation.from_bytes(value) for key, value in runtime.public.items() if is_revocation(key)]
             roles = runtime.issued.trust.document.nats_roles
             await system.push_account(await asyncio.to_thread(keys.account_token, roles, revocations, int(time.time())))
+            terms = topic_terms(runtime)
+            await system.push_account(await asyncio.to_thread(keys.topics_account_token, terms, revocations, int(time.time())))
+            self.topic_terms = terms
 
         runtime.watchers.add(hear)
         try:
@@ -297,6 +304,16 @@ class Head:
                 await wait_and_clear(changed, PUSH_S)
         finally:
             runtime.watchers.discard(hear)
+
+
+def topic_terms(runtime: VoRuntime) -> TopicTerms:
+    """Return the terms by the site's copy of the registry. A plain new member or a logout does not change them."""
+    rules, users = runtime.rules, sorted(runtime.users.items())
+    barred = [name for name, user in users if user.state in ("suspended", "removed")]
+    special = [(name, user.roles, user.groups) for name, user in users if rules and (user.groups or user.roles != ("member",))]
+    withdrawn = sorted((key, value) for key, value in runtime.public.items() if key.startswith(subject_key("user", "")))
+    facts = rules, sorted(runtime.issued.trust.document.nats_roles.items()), barred, special, withdrawn
+    return TopicTerms(named_in(rules), hashlib.sha256(msgspec.json.encode(facts)).hexdigest())
 
 
 async def _wait_state(fabric: Fabric, *, connected: bool) -> None:

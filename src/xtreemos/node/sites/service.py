@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import msgspec
 from cryptography import x509
 
-from xtreemos.errors import TryLater
+from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.kv import Bucket
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
+from xtreemos.node.files.placed import is_placed_at_site
 from xtreemos.node.jobs.service import NotForYou, guarded
+from xtreemos.node.services.tickets import holder_of
 from xtreemos.node.sites import registry
 from xtreemos.node.sites.following import Follower
 from xtreemos.node.sites.head import Head
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import site_states
-from xtreemos.vo.site_access import SiteToken, TokenRequest
+from xtreemos.vo.model import CREDENTIAL_S_MAX
+from xtreemos.vo.site_access import SiteToken, TokenRequest, TopicsRequest
 from xtreemos.vo.sites import CORE_SITE, TROUBLE_CHARS_MAX, HeadState
+from xtreemos.vo.topics import check_local
 
 
 class Sites(Component):
@@ -39,6 +44,7 @@ class Sites(Component):
     def methods(self) -> dict[str, Handler]:
         return {
             "site.token": guarded(frozenset({"user", "node"}), self._token),
+            "site.topics": guarded(frozenset({"user", "node"}), self._topics),
             "site.registry": guarded(frozenset({"user"}), self._registry),
             "site.state": guarded(frozenset({"node"}), self._state),
             "site.keys": guarded(frozenset({"node"}), self._keys),
@@ -77,10 +83,8 @@ class Sites(Component):
             raise TryLater(f"node {runtime.node} is a head of another fabric now", "")
         if call.caller.kind == "node":
             await self._admit_node(call, runtime, has_left=asked.has_left)
-        if runtime.admission.x509([asked.certificate], call.caller.address).serial != call.caller.serial:
-            raise self._refusal(call, "the certificate is not that of the connection")
         assert head.record is not None
-        life, keys = x509.load_der_x509_certificate(asked.certificate), head.record.keys
+        life, keys = self._own_certificate(call, asked.certificate), head.record.keys
         made = keys.for_client(
             call.caller,
             runtime.issued.trust.document.nats_roles,
@@ -89,6 +93,39 @@ class Sites(Component):
             expires_at=int(life.not_valid_after_utc.timestamp()),
         )
         return msgspec.to_builtins(SiteToken(made.token, made.key.seed, keys.grid.fabric_ca_pem, keys.keys_at))
+
+    def _own_certificate(self, call: ServerCall, certificate: bytes) -> x509.Certificate:
+        if self._node.vos[call.caller.vo].admission.x509([certificate], call.caller.address).serial != call.caller.serial:
+            raise self._refusal(call, "the certificate is not that of the connection")
+        return x509.load_der_x509_certificate(certificate)
+
+    async def _topics(self, call: ServerCall) -> Any:
+        """`site.topics {certificate, ticket?}` of a login, or of a node of this site with a member's ticket: `{token, seed}` for that member's unrestricted topics at the site's fabric. The token lasts 12 h at most, and ends with the caller's certificate."""
+        head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], params_as(call, TopicsRequest)
+        if call.caller.job:
+            raise self._refusal(call, "a job uses topics through its node")
+        life = self._own_certificate(call, asked.certificate)
+        user = await self._holder(call, runtime, asked.ticket) if call.caller.kind == "node" else call.caller.name
+        assert head.record is not None
+        assert head.topic_terms is not None, "a head serves after it has pushed its accounts"
+        now = int(time.time())
+        check_local(runtime.rules, runtime.vo, runtime.users.get(user), now)
+        expires_at = min(int(life.not_valid_after_utc.timestamp()), now + CREDENTIAL_S_MAX)
+        issued_at = int(life.not_valid_before_utc.timestamp())
+        made = head.record.keys.for_topics(call.caller, user, head.topic_terms, now=issued_at, expires_at=expires_at)
+        return {"token": made.token, "seed": made.key.seed}
+
+    async def _holder(self, call: ServerCall, runtime: VoRuntime, ticket: bytes) -> str:
+        """Return the member for whom a node of this site may act by a ticket."""
+        if runtime.site_of(call.caller.name) != runtime.site:
+            raise self._refusal(call, f"it is no node of site {runtime.site}")
+        try:
+            holder = holder_of(runtime, ticket, call.caller.name)
+        except XosError as error:
+            raise self._refusal(call, f"its ticket is not valid: {error.message}") from error
+        if holder.claim is not None and not await is_placed_at_site(runtime, holder.claim):
+            raise self._refusal(call, f"no job of {holder.user} is placed there")
+        return holder.user
 
     async def _admit_node(self, call: ServerCall, runtime: VoRuntime, *, has_left: bool) -> None:
         bucket, key = Bucket(runtime.fabric, subjects.VO_BUCKET), f"admitted.{call.caller.name}"
