@@ -74,7 +74,9 @@ def test_a_stream_within_the_site_loses_and_repeats_nothing_while_the_core_freez
             await exchange()
             core.kill(0, signal.SIGSTOP)
             try:
-                await exchange()
+                async with topics.topic("sim.>", where="value>0", timeout_s=WAIT_S) as late:  # before the outage is noticed
+                    await exchange()
+                    assert (await anext(late)).value == 1
                 with pytest.raises(ConnectionError, match="needs a core node"):
                     await topics.publish("payroll.may", 1)
                 await exchange()

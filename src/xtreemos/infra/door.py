@@ -477,7 +477,8 @@ class Door:
             needed = "Core Needed: " if error.code == wire.CoreNeeded.code else ""
             program.write(wire.refusal(refused + pending + needed + error.line()))
         except TimeoutError:
-            program.write(wire.refusal("the fabric cannot be reached; try again"))
+            needed = "Core Needed: " if self.site else ""  # an outage has just begun; a reader then evaluates its filter itself
+            program.write(wire.refusal(f"{needed}the fabric cannot be reached; try again"))
         except ConnectionError:
             log.debug("a program of uid %d left before it was let in", uid)
         finally:
