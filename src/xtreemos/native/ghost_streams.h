@@ -262,14 +262,20 @@ static int take_frame(struct line *line, const struct frame *f)
     if (sink->is_first && (sink->is_anew || (int64_t)(f->head.offset - sink->stream.shift - sink->stream.end) > 0))
         sink->stream.shift = f->head.offset - sink->stream.end;
     sink->is_first = sink->is_anew = 0;
+    if (f->head.kind == ACK)
+        return -1;
+    struct stream *s = &sink->stream;
+    if (f->count && s->base == s->end && f->head.offset - s->shift == s->end) /* `sink_takes` skips what is written here */
+        s->base = s->end += write_port(f->head.stream, f->data, f->count);
     if (f->count)
         make_ring(&sink->ring, WINDOW_BYTES);
-    return f->head.kind == ACK ? -1 : sink_takes(&sink->stream, &sink->ring, f);
+    return sink_takes(s, &sink->ring, f);
 }
 
 static void read_line(struct line *line)
 {
-    ssize_t n = recv(line->fd, room_for(&line->in, CHUNK_BYTES), CHUNK_BYTES, MSG_DONTWAIT);
+    size_t count = wanted_bytes(&line->in);
+    ssize_t n = recv(line->fd, room_for(&line->in, count), count, MSG_DONTWAIT);
     if (n > 0)
         line->in.to += (size_t)n;
     else if (!n || (errno != EAGAIN && errno != EINTR))

@@ -13,6 +13,7 @@
 
 enum { DATA = 5, ACK, END };
 enum { HEAD_BYTES = 18, CHUNK_BYTES = 256 * 1024, WINDOW_BYTES = 1024 * 1024, ACK_BYTES = WINDOW_BYTES / 8 };
+enum { BULK_FRAME_BYTES = 16 * 1024 }; /* from this size on, a system call costs less than a copy */
 enum { ACK_DELAY_MS = 20 }; /* an answer to each key would cost as much as its echo */
 
 static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
@@ -33,9 +34,7 @@ static inline size_t waiting(const struct buffer *b) { return b->to - b->from; }
 /* Return where `count` more bytes fit; who puts them there adds to `to`. */
 static inline char *room_for(struct buffer *b, size_t count)
 {
-    if (b->from == b->to)
-        b->from = b->to = 0;
-    if (b->to + count > b->room && b->from) {
+    if (b->from && (b->to + count > b->room || waiting(b) <= HEAD_BYTES)) {
         memmove(b->bytes, b->bytes + b->from, waiting(b));
         b->to -= b->from, b->from = 0;
     }
@@ -72,6 +71,14 @@ static inline int peek_frame(const struct buffer *b, struct frame *f)
     if (f->head.kind < DATA || f->head.kind > END || f->head.stream > 2 || f->count > (f->head.kind == DATA ? WINDOW_BYTES : 0))
         return -1;
     return waiting(b) >= HEAD_BYTES + f->count;
+}
+
+/* How much to receive next. The rest of a large frame is taken with only the next head, so that `room_for` need not move half a frame. */
+static inline size_t wanted_bytes(const struct buffer *b)
+{
+    struct frame f;
+    int is_begun = waiting(b) >= HEAD_BYTES && !peek_frame(b, &f) && f.count >= BULK_FRAME_BYTES;
+    return is_begun ? 2 * HEAD_BYTES + f.count - waiting(b) : CHUNK_BYTES;
 }
 
 static inline void pass_frame(struct buffer *b, const struct frame *f) { b->from += HEAD_BYTES + f->count; }

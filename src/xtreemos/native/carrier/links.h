@@ -16,7 +16,7 @@
 
 #include "../streams.h"
 
-enum { KEY_BYTES = 32, ORDER_FDS = 4, EVENTS_MAX = 64, NEWS_BYTES_MAX = 4096, FULL_BYTES = CHUNK_BYTES };
+enum { KEY_BYTES = 32, ORDER_FDS = 4, EVENTS_MAX = 64, NEWS_BYTES_MAX = 4096, FULL_BYTES = CHUNK_BYTES, RECORD_BYTES = 16 * 1024 };
 
 struct order { uint32_t what, link, channel, job; unsigned char key[KEY_BYTES]; };
 struct news { uint32_t what, number; };
@@ -28,7 +28,7 @@ struct link {
     struct watch watch;
     uint32_t number;
     struct buffer in, out, sealed; /* frames that came, frames to go, and what TLS has made of those */
-    void *tls, *tls_in, *tls_out;
+    void *tls;
     unsigned char key[KEY_BYTES];
     char is_up, is_broken, was_full;
     struct link *next;
@@ -102,18 +102,50 @@ static void tell(uint32_t what, uint32_t number) { append(&news, &(struct news){
 /* OpenSSL 3 is loaded when it is first needed, so it takes no headers to build us and no library to run us. Without it no such link comes about. */
 typedef unsigned ask_server(void *, const char *, unsigned char *, unsigned);
 typedef unsigned ask_client(void *, const char *, char *, unsigned, unsigned char *, unsigned);
+typedef int bio_move(void *, char *, int);
+typedef long bio_control(void *, int, long, void *);
 #define OPENSSL(F) \
     F(void *, TLS_method, void) F(void *, SSL_CTX_new, void *) F(long, SSL_CTX_ctrl, void *, int, long, void *) \
     F(int, SSL_CTX_set_ciphersuites, void *, const char *) F(int, SSL_CTX_set_num_tickets, void *, size_t) F(void, SSL_set_verify, void *, int, void *) \
     F(void, SSL_CTX_set_psk_server_callback, void *, ask_server *) F(void, SSL_CTX_set_psk_client_callback, void *, ask_client *) \
     F(void *, SSL_new, void *) F(void, SSL_free, void *) F(void, SSL_set_bio, void *, void *, void *) F(void, SSL_set_accept_state, void *) \
     F(void, SSL_set_connect_state, void *) F(int, SSL_do_handshake, void *) F(int, SSL_session_reused, void *) F(int, SSL_read, void *, void *, int) \
-    F(int, SSL_write, void *, const void *, int) F(int, SSL_get_error, void *, int) F(void, ERR_clear_error, void) F(void *, BIO_s_mem, void) \
-    F(void *, BIO_new, void *) F(int, BIO_read, void *, void *, int) F(int, BIO_write, void *, const void *, int) F(size_t, BIO_ctrl_pending, void *)
+    F(int, SSL_write, void *, const void *, int) F(int, SSL_get_error, void *, int) F(void, ERR_clear_error, void) F(void *, BIO_new, void *) \
+    F(void *, BIO_meth_new, int, const char *) F(int, BIO_meth_set_read, void *, bio_move *) F(int, BIO_meth_set_write, void *, bio_move *) \
+    F(int, BIO_meth_set_ctrl, void *, bio_control *) F(void, BIO_set_data, void *, void *) F(void *, BIO_get_data, void *) \
+    F(void, BIO_set_flags, void *, int) F(void, BIO_clear_flags, void *, int)
 #define DECLARE(result, name, ...) static result (*name)(__VA_ARGS__);
 #define LOAD(result, name, ...) is_whole &= !!(*(void **)&name = dlsym(library, #name));
 OPENSSL(DECLARE)
 enum { SSL_CTRL_SET_MIN_PROTO_VERSION = 123, TLS1_3_VERSION = 0x0304, SSL_VERIFY_PEER = 1, SSL_ERROR_WANT_READ = 2 };
+enum { BIO_TYPE_SOURCE_SINK = 0x400, BIO_CTRL_FLUSH = 11, BIO_RETRY_READ = 0x09 };
+
+/* OpenSSL reads from `came` and writes to a link's `sealed`. Its own memory BIOs would clear and copy each byte once more. */
+static void *bio_method;
+static struct buffer came; /* of the link that is being read; empty at all other times */
+
+static int read_came(void *bio, char *place, int room)
+{
+    size_t count = least(waiting(&came), (size_t)room);
+    (count ? BIO_clear_flags : BIO_set_flags)(bio, BIO_RETRY_READ);
+    if (!count)
+        return -1;
+    memcpy(place, came.bytes + came.from, count);
+    came.from += count;
+    return (int)count;
+}
+
+static int write_sealed(void *bio, char *data, int count)
+{
+    append(BIO_get_data(bio), data, (size_t)count);
+    return count;
+}
+
+static long control_bio(void *bio, int command, long number, void *pointer)
+{
+    (void)bio, (void)number, (void)pointer;
+    return command == BIO_CTRL_FLUSH;
+}
 
 static struct link *greeting; /* whose key OpenSSL asks for */
 
@@ -137,9 +169,12 @@ static void *tls_context(void)
     if (library) {
         OPENSSL(LOAD)
     }
-    if (is_whole && (context = SSL_CTX_new(TLS_method()))) {
+    if (is_whole && (bio_method = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "link")) && (context = SSL_CTX_new(TLS_method()))) {
         if (!SSL_CTX_ctrl(context, SSL_CTRL_SET_MIN_PROTO_VERSION, TLS1_3_VERSION, NULL) || !SSL_CTX_set_ciphersuites(context, "TLS_AES_128_GCM_SHA256"))
             die("TLS 1.3");
+        BIO_meth_set_read(bio_method, read_came);
+        BIO_meth_set_write(bio_method, write_sealed);
+        BIO_meth_set_ctrl(bio_method, control_bio);
         SSL_CTX_set_num_tickets(context, 0);
         SSL_CTX_set_psk_server_callback(context, give_key);
         SSL_CTX_set_psk_client_callback(context, give_name_and_key);
@@ -149,21 +184,31 @@ static void *tls_context(void)
 
 static int begin_tls(struct link *link, int is_server)
 {
-    if (!tls_context() || !(link->tls = SSL_new(tls_context())))
+    void *bio;
+    if (!tls_context() || !(link->tls = SSL_new(tls_context())) || !(bio = BIO_new(bio_method)))
         return 0;
-    SSL_set_bio(link->tls, link->tls_in = BIO_new(BIO_s_mem()), link->tls_out = BIO_new(BIO_s_mem()));
+    BIO_set_data(bio, &link->sealed);
+    SSL_set_bio(link->tls, bio, bio);
     SSL_set_verify(link->tls, is_server ? 0 : SSL_VERIFY_PEER, NULL); /* we trust no certificate: only the key will do */
     (is_server ? SSL_set_accept_state : SSL_set_connect_state)(link->tls);
-    return link->tls_in && link->tls_out;
+    return 1;
 }
 
-/* Go on with the handshake, and make frames of what has come; 0: it is no TLS of ours. */
-static int unseal(struct link *link, struct buffer *came)
+static void take_frames(struct link *link)
+{
+    struct frame frame;
+    int found = 0;
+    while (!link->is_broken && (found = peek_frame(&link->in, &frame)) > 0) {
+        link->is_broken |= !take_frame(link, &frame);
+        pass_frame(&link->in, &frame);
+    }
+    link->is_broken |= found < 0;
+}
+
+/* Go on with the handshake, and take each frame as soon as it is whole, so that little of the next one lies behind it; 0: it is no TLS of ours. */
+static int unseal(struct link *link)
 {
     int n = 1;
-    if (waiting(came) && BIO_write(link->tls_in, came->bytes + came->from, (int)waiting(came)) <= 0)
-        return 0;
-    came->from = came->to;
     ERR_clear_error();
     if (!link->is_up && (greeting = link, n = SSL_do_handshake(link->tls)) == 1) {
         if (!SSL_session_reused(link->tls))
@@ -171,8 +216,8 @@ static int unseal(struct link *link, struct buffer *came)
         link->is_up = 1;
         tell('U', link->number);
     }
-    while (n > 0 && (n = SSL_read(link->tls, room_for(&link->in, CHUNK_BYTES), CHUNK_BYTES)) > 0)
-        link->in.to += (size_t)n;
+    while (n > 0 && !link->is_broken && (n = SSL_read(link->tls, room_for(&link->in, RECORD_BYTES), RECORD_BYTES)) > 0)
+        link->in.to += (size_t)n, take_frames(link);
     return SSL_get_error(link->tls, n) == SSL_ERROR_WANT_READ;
 }
 
@@ -182,9 +227,6 @@ static int seal(struct link *link)
     if (link->is_up && waiting(out) && SSL_write(link->tls, out->bytes + out->from, (int)waiting(out)) <= 0)
         return 0;
     out->from = link->is_up ? out->to : out->from;
-    size_t count = BIO_ctrl_pending(link->tls_out);
-    if (count)
-        link->sealed.to += (size_t)BIO_read(link->tls_out, room_for(&link->sealed, count), (int)count);
     return 1;
 }
 
@@ -245,16 +287,10 @@ static void take_orders(void)
 
 static void read_link(struct link *link)
 {
-    static struct buffer came;
-    struct frame frame;
-    int found = 0;
+    int is_open = receive(&link->watch, link->tls ? &came : &link->in) && (!link->tls || unseal(link));
     came.from = came.to;
-    int is_open = receive(&link->watch, link->tls ? &came : &link->in) && (!link->tls || unseal(link, &came));
-    while (!link->is_broken && (found = peek_frame(&link->in, &frame)) > 0) {
-        link->is_broken |= !take_frame(link, &frame);
-        pass_frame(&link->in, &frame);
-    }
-    link->is_broken |= !is_open || found < 0;
+    take_frames(link);
+    link->is_broken |= !is_open;
 }
 
 static void write_link(struct link *link)

@@ -11,17 +11,27 @@
 #define _GNU_SOURCE
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <sys/timerfd.h>
 
 #include "links.h"
 
 enum { STAGE_OUT = 3, STAGE_IN = 4, PAGE_BYTES = 4096, RING_BYTES = 2 * WINDOW_BYTES };
 enum { BUCKETS = 1024, ANSWER_TURNS_MAX = 1024 };
+enum { PACE_NS = 200 * 1000, SMALL_BYTES = 32 * 1024, STREAK_BYTES = 64 * 1024, STREAK_MS = 4 };
 
 /* Only jobd writes these. `is_held`: the job stands still: it gets no input, and its output is taken beyond the window. `is_over`: an output ends when it is empty. */
 struct wishes { uint8_t is_held, is_over, is_dropped[3]; };
 struct shared { struct stream streams[3]; struct wishes wishes; };
 
-struct end { struct watch watch; struct job *job; struct ring ring; size_t piece_bytes; };
+struct end {
+    struct watch watch;
+    struct job *job;
+    struct ring ring;
+    size_t piece_bytes;
+    size_t streak_bytes; /* of an output: see "pacing" */
+    int64_t streak_at_ms;
+    char is_paced, has_paused;
+};
 
 struct job {
     uint32_t number, channel, state;
@@ -29,11 +39,11 @@ struct job {
     struct shared *shared;
     struct end ends[3];
     size_t backlog_bytes; /* how much of an output is taken while it has no link; its ring is larger by that. 0: a window */
-    char is_due, owes_answer, is_forgotten;
-    struct job *next, *next_routed, *next_due;
+    char is_due, owes_answer, is_forgotten, is_pausing;
+    struct job *next, *next_routed, *next_due, *next_pausing;
 };
 
-static struct job *jobs[BUCKETS], *routed[BUCKETS], *due;
+static struct job *jobs[BUCKETS], *routed[BUCKETS], *due, *pausing;
 static int64_t answer_at_ms; /* when small inputs are acknowledged; 0: none waits */
 
 #define EACH(job) for (int bucket = 0; bucket < BUCKETS; bucket++) for (struct job *job = jobs[bucket]; job; job = job->next)
@@ -46,6 +56,74 @@ static void wake_job(struct job *job)
 }
 
 static void wake(struct watch *w) { wake_job(((struct end *)w)->job); }
+
+/* ---- pacing ---- */
+
+/*
+ * Most programs write 4 or 8 KiB at a time, and each write would wake three processes for one small frame. So a pipe that gives STREAK_BYTES in small
+ * pieces within STREAK_MS is paced: its writes wake nobody, and after a small piece it is left to fill for PACE_NS. A pause that gains less than a
+ * page ends that. So do orders, and input, since the program may be answering requests. A terminal is never paced.
+ */
+static struct watch pacer = {.fd = -1};
+
+static void set_paced(struct end *end, int is_paced)
+{
+    end->streak_bytes = 0, end->has_paused = 0;
+    if (end->is_paced == is_paced)
+        return;
+    end->is_paced = (char)is_paced, end->watch.can_read = 1;
+    if (end->watch.fd >= 0 && epoll_ctl(poller, EPOLL_CTL_MOD, end->watch.fd, &(struct epoll_event){(is_paced ? 0 : EPOLLIN) | EPOLLET, {&end->watch}}))
+        die("epoll_ctl");
+}
+
+static void stop_pacing(struct job *job) { set_paced(&job->ends[1], 0), set_paced(&job->ends[2], 0); }
+
+static void end_pauses(struct watch *timer)
+{
+    (void)timer; /* setting it again clears it */
+    for (struct job *job; (job = pausing); wake_job(job)) {
+        pausing = job->next_pausing, job->is_pausing = 0;
+        for (struct end *end = job->ends + 1; end < job->ends + 3; end++)
+            if (end->is_paced && !end->watch.can_read)
+                end->watch.can_read = end->has_paused = 1;
+    }
+}
+
+static void begin_pause(struct end *end)
+{
+    struct job *job = end->job;
+    end->watch.can_read = 0;
+    if (!pausing && timerfd_settime(pacer.fd, 0, &(struct itimerspec){.it_value.tv_nsec = PACE_NS}, NULL))
+        die("timerfd_settime");
+    if (!job->is_pausing)
+        job->is_pausing = 1, job->next_pausing = pausing, pausing = job;
+}
+
+static int has_pacer(void)
+{
+    int fd = pacer.fd < 0 ? timerfd_create(CLOCK_MONOTONIC, 0) : -1;
+    if (fd >= 0)
+        watch(&pacer, fd, EPOLLIN, end_pauses);
+    return pacer.fd >= 0;
+}
+
+/* An output has given `count` bytes. A small pipe would stop its writer during a pause. */
+static void pace(struct end *end, size_t count)
+{
+    int has_paused = end->has_paused;
+    end->has_paused = 0;
+    if (end->is_paced && has_paused && count < PAGE_BYTES)
+        set_paced(end, 0), wake_job(end->job);
+    else if (end->is_paced && count < SMALL_BYTES)
+        begin_pause(end);
+    else if (!end->is_paced && count && count < SMALL_BYTES) {
+        int64_t now = now_ms();
+        if (now > end->streak_at_ms + STREAK_MS)
+            end->streak_at_ms = now, end->streak_bytes = 0;
+        if ((end->streak_bytes += count) >= STREAK_BYTES)
+            set_paced(end, fcntl(end->watch.fd, F_GETPIPE_SZ) >= CHUNK_BYTES && has_pacer());
+    }
+}
 
 /* ---- bytes ---- */
 
@@ -100,6 +178,7 @@ static int serve_input(struct job *job)
     if (end->watch.fd >= 0 && end->watch.can_write && s->base < s->end && !job->shared->wishes.is_held && !s->is_dropped) {
         end->watch.can_write = (n = give_piece(end, s)) > 0;
         end->watch.is_gone |= n < 0 && errno != EAGAIN;
+        stop_pacing(job);
     }
     s->is_dropped |= job->shared->wishes.is_dropped[0] || (end->watch.fd >= 0 && end->watch.is_gone);
     if (s->is_dropped || (s->is_closed && s->base == s->end))
@@ -118,8 +197,12 @@ static int serve_output(struct job *job, int number)
     ssize_t n = 0;
     if (wishes->is_dropped[number])
         s->is_dropped = s->is_closed = 1;
-    else if (room && end->watch.can_read && !(end->watch.can_read = (n = take_piece(end, s, room)) > 0))
-        s->is_closed = !n || errno != EAGAIN || wishes->is_over; /* EIO: no process has the terminal any more */
+    else if (room && end->watch.can_read) {
+        if (!(end->watch.can_read = (n = take_piece(end, s, room)) > 0))
+            s->is_closed = !n || errno != EAGAIN || wishes->is_over; /* EIO: no process has the terminal any more */
+        if (!s->is_closed)
+            pace(end, n > 0 ? (size_t)n : 0);
+    }
     if (s->is_closed)
         unwatch(&end->watch);
     return (job->link && !is_full(job->link) && source_sends(s, &end->ring, &job->link->out, job->channel, number)) | (n > 0);
@@ -148,6 +231,10 @@ static void forget(struct job *job)
     while (*place != job)
         place = &(*place)->next;
     *place = job->next;
+    for (place = &pausing; *place && *place != job;)
+        place = &(*place)->next_pausing;
+    if (*place)
+        *place = job->next_pausing;
     munmap(job->shared, PAGE_BYTES + 3 * (RING_BYTES + job->backlog_bytes));
     free(job);
 }
@@ -253,7 +340,8 @@ static struct job *add_job(const struct order *order, const int *fds)
     close(*fds++);
     for (int number = 0; number < 3; number++) {
         struct end *end = &job->ends[number];
-        *end = (struct end){{.fd = -1}, job, {(char *)job->shared + PAGE_BYTES + (size_t)number * ring_bytes, number ? ring_bytes : RING_BYTES}, CHUNK_BYTES};
+        *end = (struct end){.watch.fd = -1, .job = job, .piece_bytes = CHUNK_BYTES};
+        end->ring = (struct ring){(char *)job->shared + PAGE_BYTES + (size_t)number * ring_bytes, number ? ring_bytes : RING_BYTES};
         if (order->channel >> number & 1)
             watch(&end->watch, *fds++, number ? EPOLLIN : EPOLLOUT, wake);
         if (end->watch.fd >= 0 && isatty(end->watch.fd))
@@ -268,13 +356,14 @@ static void take_order(const struct order *order, const int *fds)
     while (job->number != order->job)
         job = job->next;
     wake_job(job);
+    stop_pacing(job);
     job->ends[1].watch.can_read = job->ends[2].watch.can_read = 1;
     if (order->what == 'R' || order->what == 'F')
         route(job, link_of(order->link), order->channel);
     for (int number = 0; order->what == 'F' && number < 3; number++)
         job->is_forgotten = 1, unwatch(&job->ends[number].watch);
-    for (int turns = 0; order->what == 'A' && turns < ANSWER_TURNS_MAX && serve_job(job);)
-        turns++;
+    for (int turns = 0; order->what == 'A' && turns < ANSWER_TURNS_MAX && serve_job(job); turns++)
+        stop_pacing(job);
     if (order->what == 'A')
         tell('A', job->number);
 }

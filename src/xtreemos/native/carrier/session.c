@@ -38,6 +38,7 @@ static struct ghost *ghost_of(const struct link *link, uint32_t channel)
 static void take_order(const struct order *order, const int *fds)
 {
     struct ghost *ghost = made(sizeof *ghost), **bucket = &ghosts[order->channel % BUCKETS];
+    setsockopt(fds[0], SOL_SOCKET, SO_SNDBUF, &(int){WINDOW_BYTES}, sizeof(int)); /* for whole frames; the kernel may grant less */
     watch(&ghost->watch, fds[0], EPOLLIN | EPOLLOUT | EPOLLRDHUP, wake);
     ghost->link = link_of(order->link), ghost->channel = order->channel, ghost->next = *bucket, *bucket = ghost;
     wake(&ghost->watch);
@@ -48,7 +49,10 @@ static int take_frame(struct link *link, const struct frame *f)
     struct ghost *ghost = ghost_of(link, f->head.channel);
     if (!ghost && (take_orders(), !(ghost = ghost_of(link, f->head.channel))))
         return 1; /* it has gone */
-    append(&ghost->out, f->data - HEAD_BYTES, HEAD_BYTES + f->count);
+    struct buffer rest = {(char *)f->data - HEAD_BYTES, 0, HEAD_BYTES + f->count, 0};
+    if (f->count >= BULK_FRAME_BYTES && !waiting(&ghost->out))
+        flush(&ghost->watch, &rest); /* `serve` meets a failure again */
+    append(&ghost->out, rest.bytes + rest.from, waiting(&rest));
     wake(&ghost->watch);
     return waiting(&ghost->out) < WAITING_BYTES_MAX;
 }
