@@ -105,7 +105,8 @@ def erase(
     user, vo = member_of(user, vo)
 
     def work() -> None:
-        from xtreemos.vo.erasing import MEMBER, is_personal
+        from xtreemos.foundation.filescope import is_personal
+        from xtreemos.vo.erasing import MEMBER
         from xtreemos.vo.member_calls import ask_new
 
         check_user(user)

@@ -132,6 +132,11 @@ def is_checkpoints_of(user: str, volume: str) -> bool:
     return volume.partition(".")[0] == checkpoints_of(user, None)
 
 
+def is_personal(volume: str, user: str) -> bool:
+    """Tell whether a volume's name is that of the user's home, checkpoints or images."""
+    return volume in (f"{HOME_PREFIX}{user}", f"images-{user}") or is_checkpoints_of(user, volume)
+
+
 def reserved_for(volume: str) -> str:
     """Return the user whose images or checkpoints a volume of this name would hold, even one who is no member yet; else ""."""
     found = re.fullmatch(rf"images-({NAME_PATTERN})|{CHECKPOINTS_PREFIX}({NAME_PATTERN})(?:\..*)?", volume)

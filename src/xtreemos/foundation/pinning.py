@@ -16,6 +16,7 @@ import logging
 import re
 import sys
 import threading
+import zlib
 from collections.abc import Collection, Iterator
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
@@ -44,7 +45,11 @@ class _Source(SourceFileLoader):
 
     def __init__(self, name: str, path: str, text: bytes) -> None:
         super().__init__(name, path)
-        self.text = text
+        self._packed = zlib.compress(text, 1)  # most are never imported
+
+    @property
+    def text(self) -> bytes:
+        return zlib.decompress(self._packed)
 
     def get_code(self, fullname: str) -> CodeType | None:
         if _read(self.path) == self.text:
@@ -92,11 +97,12 @@ def _reachable(loaded: Collection[str]) -> dict[str, _Source]:
     """Return the modules that are not loaded, and that the loaded ones may import, directly or not."""
     found, seen, pending = {}, set(loaded), list(loaded)
     while pending:
-        if (source := _find(name := pending.pop())) is None:
+        if (file := _find(name := pending.pop())) is None:
             continue
+        path, text = file
         if name not in loaded:
-            found[name] = source
-        fresh = set(_imported(source.text, _LATE_IMPORT if name in loaded else _IMPORT)) - seen
+            found[name] = _Source(name, path, text)
+        fresh = set(_imported(text, _LATE_IMPORT if name in loaded else _IMPORT)) - seen
         seen |= fresh
         pending += fresh
     return found
@@ -112,11 +118,12 @@ def _imported(text: bytes, pattern: bytes) -> Iterator[str]:
             module = module.rpartition(".")[0]
 
 
-def _find(name: str) -> _Source | None:
+def _find(name: str) -> tuple[str, bytes] | None:
+    """Return a module's path and source."""
     stem = "/".join([xtreemos.__path__[0], *name.split(".")[1:]])
     for path in (f"{stem}.py", f"{stem}/__init__.py"):
         if (text := _read(path)) is not None:
-            return _Source(name, path, text)
+            return path, text
     return None
 
 

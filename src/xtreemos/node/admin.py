@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -27,7 +27,6 @@ from xtreemos.node.address.moving import Moving
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.address.relay import Relay
 from xtreemos.node.availability import Availability
-from xtreemos.node.backup.schedule import Plan, Schedule
 from xtreemos.node.cluster.membership import Membership
 from xtreemos.node.component import Component
 from xtreemos.node.config import load_node, mistakes, usable_settings
@@ -75,6 +74,9 @@ from xtreemos.node.vo.runtime import VoRuntime, save_credential
 from xtreemos.vo.founding import VoSecrets, found_vo, save
 from xtreemos.vo.grid import VoEntry, load_grid
 from xtreemos.vo.oldest_release import OF_NEW_VO
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.node.backup.schedule import Schedule
 
 CREATED_S = 600.0  # a new VO's services start together with its file servers, which takes minutes on an overloaded machine
 FOUNDED_S = 60.0  # the services of a VO that was just joined answer by then
@@ -356,6 +358,8 @@ class Admin(Component):
     async def _backup_schedule(self, call: ServerCall) -> Any:
         """`backup.schedule {vo, plan: {volume, repository: {location, secrets}}}` of root: has a volume ("": all) backed up every night."""
         try:
+            from xtreemos.node.backup.schedule import Plan
+
             plan = msgspec.convert(call.params.get("plan"), Plan)
         except msgspec.ValidationError as error:
             raise UsageError(f"that is no plan of a backup: {error}") from error

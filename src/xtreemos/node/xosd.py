@@ -17,7 +17,7 @@ from pathlib import Path
 from xtreemos.errors import XosError
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.config import carries
+from xtreemos.node.config import carries, load_node
 from xtreemos.node.context import Node
 from xtreemos.node.features import Features
 from xtreemos.node.vo import purging
@@ -85,23 +85,40 @@ class Xosd:
         node = self._node
         core = carries(node.paths, node.config, entry.vo)
         runtime = await VoRuntime.open(node=node.config.name, entry=entry, folder=node.vo_folder(entry.vo), core=core)
+        if runtime.is_head:
+            _load_head_role()
         node.vos[entry.vo] = runtime
         node.unserved.pop(entry.vo, None)
         for component in self._features.components:
             await component.serve_vo(runtime)
 
 
-def main() -> int:
-    """Entry point of the process."""
+def _load_head_role() -> None:
+    from xtreemos.node.core import role  # noqa: F401
+
+
+def _directory() -> Path:
     parser = argparse.ArgumentParser(prog="xosd")
     parser.add_argument("--dir", type=Path, required=True)
-    args = parser.parse_args()
+    return Path(parser.parse_args().dir)
+
+
+def load_roles() -> None:
+    """Import what a core node needs besides. A successor does so while its predecessor still serves."""
+    if load_node(NodePaths(_directory())).core:
+        _load_head_role()
+
+
+def main() -> int:
+    """Entry point of the process."""
+    directory = _directory()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stderr)
 
     async def run() -> int:
-        os._exit(await Xosd(args.dir).main())  # else threads would be waited for that look into a file system whose server is away
+        os._exit(await Xosd(directory).main())  # else threads would be waited for that look into a file system whose server is away
 
     try:
+        load_roles()
         return run_daemon(run())
     except XosError as error:
         log.critical("%s", error.line())

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import InternalError, UsageError, XosError
+from xtreemos.errors import InternalError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.foundation import attested
 from xtreemos.vo import (
@@ -51,7 +51,7 @@ from xtreemos.vo import (
 )
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
-from xtreemos.vo.errors import NotAllowed, Revoked
+from xtreemos.vo.errors import BadParams, NotAllowed, Revoked
 from xtreemos.vo.founding import IssuingKeys, VoSecrets
 from xtreemos.vo.mail import methods as mail
 from xtreemos.vo.oidc import providers, vouchers
@@ -70,12 +70,6 @@ GROWING: Final = frozenset(
 
 WORDS_MAX: Final = 64
 """Roles or groups that are looked at for the audit."""
-
-
-class BadParams(UsageError):
-    """The parameters of a call are not what the method takes; nothing was done."""
-
-    code = "bad-params"
 
 
 class Cda:

@@ -19,11 +19,10 @@ from xtreemos.names import check_full_node
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, BadToken, NoSuchMember, NotAllowed, Revoked
 from xtreemos.vo.machines import Machines, NodeParams
-from xtreemos.vo.model import Cluster, ClusterNames, Node
+from xtreemos.vo.model import SEALED_BYTES_MAX, Cluster, ClusterNames, Node
 from xtreemos.vo.tokens import secret_hash
 
 TOKEN_S: Final = 86400
-SEALED_BYTES_MAX: Final = 96 * 1024
 NAMES_EACH_MAX: Final = 4
 """One machine founds at most so many clusters."""
 

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
 from xtreemos.vo import budgets, proving, stored_secrets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember
@@ -34,11 +33,6 @@ class EraseParams(msgspec.Struct, forbid_unknown_fields=True):
 
     user: str
     only: str = ""
-
-
-def is_personal(volume: str, user: str) -> bool:
-    """Tell whether a volume's name is that of the user's home, checkpoints or images."""
-    return volume in (f"{HOME_PREFIX}{user}", f"images-{user}") or is_checkpoints_of(user, volume)
 
 
 async def erase(desk: Desk, caller: Caller, name: str, only: str = "") -> int:

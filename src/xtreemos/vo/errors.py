@@ -205,3 +205,9 @@ class VoDissolved(PermissionRefused):
     """The VO's root key has ended the VO for good."""
 
     code = "vo-dissolved"
+
+
+class BadParams(UsageError):
+    """The parameters of a call are not what the method takes; nothing was done."""
+
+    code = "bad-params"

@@ -75,6 +75,8 @@ class Issue(Record, frozen=True, kw_only=True):
     expires_at: int
 
 
+SEALED_BYTES_MAX: Final = 96 * 1024
+"""Of the settings that a cluster shares."""
 ISSUES_MAX: Final = 32
 """Unexpired issues of one session or job: more mean a client renewing in a loop; it must wait."""
 NODE_ISSUES_MAX: Final = 256

@@ -10,9 +10,9 @@ import pytest
 
 from kits.vo import NOBODY, ROOT, START, World, founded
 from xtreemos.errors import UsageError
+from xtreemos.foundation.filescope import is_personal
 from xtreemos.vo import applying, closing, obituary, proving, stored_secrets, tokens, totp
 from xtreemos.vo.document import sign_document
-from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed, VoClosing
 from xtreemos.vo.founding import IssuingKeys, sign_dissolution
 from xtreemos.vo.model import CapRow, Caps

@@ -17,9 +17,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from xtreemos.errors import UsageError
-from xtreemos.vo.clusters import SEALED_BYTES_MAX
 from xtreemos.vo.errors import BadCredential, BadToken
-from xtreemos.vo.model import PublicNode
+from xtreemos.vo.model import SEALED_BYTES_MAX, PublicNode
 
 OWNERS: Final = "cluster-owners"
 SHARED: Final = ("policy.cedar", "balance", OWNERS)

@@ -25,7 +25,7 @@ from xtreemos.node.address import moving
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
 from xtreemos.node.context import Node
-from xtreemos.node.core import certificate, growing, guarding, replacing, sealing
+from xtreemos.node.core import certificate, growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.jobs.service import guarded
@@ -105,6 +105,8 @@ class CoreService(Component):
         return (self.fabric_disk.told.users if self.fabric_disk is not None else "").encode()
 
     async def _serve(self, runtime: VoRuntime) -> None:
+        from xtreemos.node.core import guarding, sealing
+
         node = self._node
         assert self.grid is not None
         assert self.system is not None

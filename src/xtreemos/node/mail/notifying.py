@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -17,9 +17,10 @@ from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.errors import PermissionRefused, TryLater, Unreachable, XosError
 from xtreemos.vo.client import CdaClient
-from xtreemos.vo.desk import Desk
-from xtreemos.vo.mail import job_ends
 from xtreemos.vo.model import JOB_S_MAX
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.vo.desk import Desk
 
 HAND_OVER_S: Final = 20.0
 """Enough to pass over the core nodes that are down."""
@@ -63,6 +64,8 @@ def _params_of(submission: Submission) -> dict[str, object]:
 
 async def take(desk: Desk, submission: Submission, ended: Ended) -> None:
     """Queue the mail for a verified submission. Raises PermissionRefused."""
+    from xtreemos.vo.mail import job_ends
+
     spec, jobs = submission.spec, awaited_by(submission.spec)
     if not jobs or submission.caller.job:
         raise PermissionRefused("this job is no notification that a log-in has asked for with --notify me")

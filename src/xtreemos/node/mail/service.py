@@ -8,7 +8,7 @@ import functools
 import itertools
 import logging
 from collections import defaultdict
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -22,9 +22,9 @@ from xtreemos.node.jobs.service import guarded
 from xtreemos.node.mail import notifying
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.node.vo.web import Web
-from xtreemos.vo import people
-from xtreemos.vo.mail import conditions
-from xtreemos.vo.mail.outbox import Outbox, Transport
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.vo.mail.outbox import Transport
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,8 @@ class Mailer(Component):
         return Network(vo, web)
 
     async def _deliver(self, runtime: VoRuntime, *, posts: bool) -> None:
+        from xtreemos.vo.mail.outbox import Outbox
+
         desk, transport = (await runtime.wait_cda()).desk, functools.cache(self._transport)
         outbox = Outbox(desk)
         while True:
@@ -92,6 +94,10 @@ class Mailer(Component):
                 log.info("VO %s: its outbox is not delivered now: %s", runtime.vo, error)
 
     async def _report(self, runtime: VoRuntime) -> None:
+        from xtreemos.vo import people
+        from xtreemos.vo.mail import conditions
+        from xtreemos.vo.mail.outbox import Outbox
+
         desk, latest = (await runtime.wait_cda()).desk, dict[str, str]()
         for count in itertools.count():
             await asyncio.sleep(REPORT_S)

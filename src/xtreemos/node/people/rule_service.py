@@ -22,8 +22,7 @@ from xtreemos.node.people.remedies import Wish, remedies
 from xtreemos.node.usage.spending import REMEDY
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import programs
-from xtreemos.vo.cda import BadParams
-from xtreemos.vo.errors import NoSuchMember, NotAllowed
+from xtreemos.vo.errors import BadParams, NoSuchMember, NotAllowed
 from xtreemos.vo.rule_questions import (
     CHANGES_MAX,
     OWNER_RULES_FACT,

@@ -17,11 +17,9 @@ from xtreemos.node.context import Node
 from xtreemos.node.files.placed import is_placed_at_site
 from xtreemos.node.jobs.service import NotForYou, guarded
 from xtreemos.node.services.tickets import holder_of
-from xtreemos.node.sites import registry
 from xtreemos.node.sites.following import Follower
 from xtreemos.node.sites.head import Head
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo import site_states
 from xtreemos.vo.model import CREDENTIAL_S_MAX
 from xtreemos.vo.site_access import SiteToken, TokenRequest, TopicsRequest
 from xtreemos.vo.sites import CORE_SITE, TROUBLE_CHARS_MAX, HeadState
@@ -137,6 +135,9 @@ class Sites(Component):
 
     async def _registry(self, call: ServerCall) -> Any:
         """`site.registry {method}` of a user: what the CDA answers to `standing_on`, `node_list`, `images`, `rules`, `settings`, `site` or `site_list`, by the site's copy of the registry. Jobs may ask the first three."""
+        from xtreemos.node.sites import registry
+        from xtreemos.vo import site_states
+
         self._serving(call)
         method = str(call.params.get("method"))
         if method == "site" and not call.caller.job:

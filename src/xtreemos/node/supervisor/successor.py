@@ -21,7 +21,7 @@ _REPORT_CHARS_MAX = 500
 
 
 def command(argv: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the command line of the successor of `python -m MODULE ...`. The module must define `main()`."""
+    """Return the command line of the successor of `python -m MODULE ...`. The module must define `main()`, and may define `load_roles()`."""
     return (argv[0], "-c", f"from {__name__} import main; main()", *argv[1:])
 
 
@@ -35,6 +35,8 @@ def main() -> None:
     try:
         module = importlib.import_module(sys.argv[0])
         run = (importlib.import_module(f"{sys.argv[0]}.__main__") if hasattr(module, "__path__") else module).main
+        if hasattr(module, "load_roles"):
+            module.load_roles()
     except Exception as error:
         _report(report, f"{type(error).__name__}: {error}")
         raise

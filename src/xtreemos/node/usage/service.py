@@ -19,7 +19,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo.cda import BadParams
+from xtreemos.vo.errors import BadParams
 
 T = TypeVar("T")
 

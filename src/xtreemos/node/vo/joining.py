@@ -8,7 +8,7 @@ import logging
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -28,7 +28,6 @@ from xtreemos.node.core.replacing import Place
 from xtreemos.node.supervisor.startup import Startup
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.node.vo.runtime import VoRuntime, connect_fabric
-from xtreemos.vo.cda import Cda
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
@@ -36,6 +35,9 @@ from xtreemos.vo.founding import GridSecrets, VoSecrets, issue_server, load_vo, 
 from xtreemos.vo.grid import GridFile, VoEntry
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tokens import parse_token, sign_consent
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.vo.cda import Cda
 
 log = logging.getLogger(__name__)
 

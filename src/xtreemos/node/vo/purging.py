@@ -32,6 +32,7 @@ import msgspec
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import formats, portable, tools
 from xtreemos.foundation.accounts import Accounts
+from xtreemos.foundation.filescope import is_personal
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.paths import GRID_FILES, SEATS, NodePaths
 from xtreemos.names import unix_name
@@ -51,7 +52,6 @@ from xtreemos.node.usage import store as usage
 from xtreemos.node.vo import archive
 from xtreemos.node.vo.audit import files_of
 from xtreemos.vo.audit import parts_of
-from xtreemos.vo.erasing import is_personal
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import load_grid, save_grid, without_vo
 from xtreemos.xtreemfs.osd.model import FORMAT, NAME_FILE, DiskName

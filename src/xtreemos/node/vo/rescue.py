@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -10,9 +10,11 @@ from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.vo import personal_grants
 from xtreemos.vo.audit import AuditRecord
-from xtreemos.vo.cda import Cda
 from xtreemos.vo.model import User
 from xtreemos.vo.sessions import Sessions
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.vo.cda import Cda
 
 LOCKED: Final = "!rescued"
 """`User.password` until the invitation is accepted. Nothing proves it."""

@@ -17,7 +17,7 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import msgspec
@@ -26,7 +26,6 @@ from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import FRESH_S
 from xtreemos.aem.manager.client import JobsClient
-from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.events import AuditEffect, AuditKill
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S, Revocations
@@ -56,27 +55,22 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import RPC_PORT, NodePaths
 from xtreemos.names import member_of, serves
 from xtreemos.node.address.reach import Reach
-from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.sites import copying, excerpt
 from xtreemos.node.sites.connecting import connect_as_head
 from xtreemos.node.sites.excerpt_reader import USED_MAX, ExcerptReader
-from xtreemos.node.sites.excerpt_server import ExcerptServer
 from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.vo.account import VoAccount
-from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.managers import Managers
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.vo import budgets, personal_view, sites
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit, AuditRecord
-from xtreemos.vo.cda import Cda
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import CdaClient, Issued, OwnCda
 from xtreemos.vo.defaults import for_groups
 from xtreemos.vo.document import Trust, open_document
-from xtreemos.vo.end_dates import Expiry
 from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
 from xtreemos.vo.grid import SiteEntry, VoEntry
@@ -103,11 +97,16 @@ from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
 from xtreemos.vo.site_access import SiteAccess
 from xtreemos.vo.site_calls import ASK_S, SiteCalls, connect_head
 from xtreemos.vo.sites import CORE_SITE, Site
-from xtreemos.vo.temporary import Reaper
 from xtreemos.vo.temporary_view import TemporaryView
 from xtreemos.vo.tokens import sign_consent
 from xtreemos.vo.watching import follow
 from xtreemos.xtreemfs.directory import CLOCK_KEY
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.aem.manager.driver import ManagerDriver
+    from xtreemos.node.backup.schedule import Schedule
+    from xtreemos.node.sites.excerpt_server import ExcerptServer
+    from xtreemos.vo.cda import Cda
 
 log = logging.getLogger(__name__)
 
@@ -335,6 +334,9 @@ class VoRuntime:
 
         Only the founding moment may make them: a server of a growing cluster must not fill the place of what is being restored.
         """
+        from xtreemos.node.backup.schedule import Schedule, run_in_process
+        from xtreemos.vo.cda import Cda
+
         assert self.secrets is not None
         if first:
             copies = copies_possible(self.fabric)
@@ -365,6 +367,8 @@ class VoRuntime:
 
     def serve_manager(self, vo: Bucket) -> ManagerDriver:
         """On a head: make the candidate for the site's manager, whose lease is in the bucket `vo`. The caller runs it."""
+        from xtreemos.aem.manager.driver import ManagerDriver
+
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True, resume_s=RESUME_S),  # a node has one xosd
@@ -471,6 +475,10 @@ class VoRuntime:
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
         """Stand for manager of the VO's jobs, serve the logs of its groups, carry out end dates and start nightly backups from now on, unless this node was taken out."""
+        from xtreemos.node.vo.applications import serve_applications
+        from xtreemos.vo.end_dates import Expiry
+        from xtreemos.vo.temporary import Reaper
+
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             ca = self.issued.trust.document.fabric_ca
@@ -532,6 +540,8 @@ class VoRuntime:
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
         if self.is_head:
+            from xtreemos.node.sites.excerpt_server import ExcerptServer
+
             server = self._excerpt_server = ExcerptServer(
                 self.fabric, self.site, public=self.public, nodes=self.nodes, sites=self.sites, is_large=self._has_many_far_nodes
             )

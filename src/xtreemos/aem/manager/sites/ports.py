@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from xtreemos.aem.manager.access import FileAccess
-from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.events import Effect
 from xtreemos.aem.manager.model import MovedTo
-from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.wire import Found, Message
-from xtreemos.aem.scheduling.queue import FairQueue
 from xtreemos.errors import Unreachable
 from xtreemos.vo.sites import CORE_NUMBERS
+
+if TYPE_CHECKING:  # every node needs `Peers`, but only heads load the manager
+    from xtreemos.aem.manager.access import FileAccess
+    from xtreemos.aem.manager.after import Gates
+    from xtreemos.aem.manager.placement import Job, NodeView
+    from xtreemos.aem.scheduling.queue import FairQueue
 
 
 class Peers:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from xtreemos.aem.manager.model import Guest
-from xtreemos.aem.manager.placement import Job
+
+if TYPE_CHECKING:  # only heads load these (`node/core/role.py`)
+    from xtreemos.aem.manager.placement import Job
 
 GUESTS_MAX: Final = 40_000
 BYTES_MAX: Final = 128 << 20
