@@ -62,7 +62,7 @@ vm-shell: dev deb  ## a root shell in that virtual machine: KIND=package or chec
 	@$(PYTHON) -m kits.guest $(SUITE) $(KIND)
 
 RUN_OPTIONS = $(if $(filter-out 0,$(SHORT) $(QUICK)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)
-bench: dev  ## the published benchmarks, about 35 minutes: CASE="a b" runs some, QUICK=1 tries them, CONTINUE=1 continues the latest run
+bench: dev  ## the published benchmarks, about 50 minutes: CASE="a b" runs some, QUICK=1 tries them, CONTINUE=1 continues the latest run
 	@exec $(PYTHON) bench/suite.py $(RUN_OPTIONS)
 
 figures: dev  ## write docs/performance.md and the README's figures from the latest `make bench`, or from RUN=FOLDER

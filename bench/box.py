@@ -14,7 +14,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-START_S = 20.0
+import progress
+
+CLOSE_S = 20.0  # then it is killed, which ends it just as well
 
 
 class Box:
@@ -23,10 +25,11 @@ class Box:
     def __init__(self, name: str) -> None:
         self.name = name
         unshare = ["unshare", "--net", "--mount", "--pid", "--uts", "--ipc", "--fork", "--kill-child=KILL", "--mount-proc"]
-        argv = [*unshare, sys.executable, "-I", "-S", __file__, name]
+        argv = [*unshare, sys.executable, "-E", "-S", __file__, name]
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._process.stdout is not None
-        if not select.select([self._process.stdout], [], [], START_S)[0] or self._process.stdout.readline() != b"ready\n":
+        progress.wait_readable(f"the namespaces for {name}", self._process.stdout)
+        if self._process.stdout.readline() != b"ready\n":
             self.close()
             raise RuntimeError(f"the namespaces for {name} could not be made (needs root)")
         self.pid = int(Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text(encoding="utf-8").split()[0])
@@ -35,21 +38,33 @@ class Box:
         """Return the command that runs `argv` in the box."""
         return ["nsenter", "-t", str(self.pid), "-n", "-m", "-p", "-u", "-i", "--", *argv]
 
-    def call(self, argv: list[str], timeout_s: float = 60, **options: object) -> str:
-        """Run `argv` in the box to its end; return its output. CalledProcessError, TimeoutExpired as subprocess has them."""
-        done = subprocess.run(
-            self.inside(argv), check=False, timeout=timeout_s, stdin=subprocess.DEVNULL, capture_output=True, text=True, **options
-        )  # type: ignore[call-overload]
-        if done.returncode:
-            raise RuntimeError(f"{self.name}: {' '.join(argv)[:200]}: {(done.stderr or done.stdout).strip()[-400:]}")
-        return str(done.stdout)
+    def call(self, argv: list[str]) -> str:
+        """Run `argv` in the box to its end, as `progress.run` does."""
+        return progress.run(self.inside(argv))
+
+    def wait_can(self, argv: list[str]) -> None:
+        """Repeat `argv` until it succeeds, for a server that is starting. Raises Stalled, with the last failure."""
+        failures: list[RuntimeError] = []
+
+        def succeeds() -> bool:
+            try:
+                progress.run(self.inside(argv), progress.START_IDLE_S)
+            except RuntimeError as error:
+                failures.append(error)
+                return False
+            return True
+
+        try:
+            progress.until(self.name, succeeds)
+        except progress.Stalled as error:
+            raise progress.Stalled(f"{error}; {failures[-1]}") from error
 
     def spawn(self, argv: list[str], log: Path) -> None:
         """Start a daemon that stays in the foreground; its words go to `log`. It ends with the box."""
         with log.open("ab") as file:
             subprocess.Popen(  # the box's PID 1 outlives it; we reap nsenter when the box is closed
                 self.inside(["sh", "-c", 'exec "$@" &', "sh", *argv]), stdin=subprocess.DEVNULL, stdout=file, stderr=file
-            ).wait(START_S)
+            ).wait()
 
     def join(self, other: Box, ours: str, theirs: str) -> None:
         """Lay a cable to another box: addresses like 10.78.0.1/24."""
@@ -61,7 +76,7 @@ class Box:
             "--",
         ]  # not into its process namespace: the other's pid is meant as seen from here
         cable = ["ip", "link", "add", "cable", "type", "veth", "peer", "name", "cable", "netns", str(other.pid)]
-        subprocess.run([*net, *cable], check=True, timeout=START_S)
+        subprocess.run([*net, *cable], check=True)
         for box, address in ((self, ours), (other, theirs)):
             box.call(["ip", "addr", "add", address, "dev", "cable"])
             box.call(["ip", "link", "set", "cable", "up"])
@@ -73,7 +88,7 @@ class Box:
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.close()
         try:
-            self._process.wait(START_S)
+            self._process.wait(CLOSE_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-import select
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+
+import progress
 
 INNER = Path(__file__).with_name("inner.py")
 GRACE_S = 15.0
@@ -20,15 +22,14 @@ class MeasureFailed(Exception):
 class Driver:
     """A measuring program started by `prefix` (for example an nsenter command); use as a context manager."""
 
-    def __init__(self, prefix: list[str], python: str = sys.executable) -> None:
-        argv = [*prefix, python, "-I", "-S", "-u", str(INNER)]
-        self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def __init__(self, prefix: list[str], program: Sequence[str] = (sys.executable, "-I", "-S", "-u", str(INNER))) -> None:
+        self._process = subprocess.Popen([*prefix, *program], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
-    def ask(self, op: str, *, wait_s: float = 60, **params: Any) -> dict[str, Any]:
+    def ask(self, op: str, **params: Any) -> dict[str, Any]:
         """Do one operation there; return its answer.
 
         Raises:
-            MeasureFailed: it failed, or no answer came in `wait_s` (+ grace); the driver is unusable after the latter.
+            MeasureFailed: it failed, or it stalled; the driver is unusable after the latter.
         """
         process = self._process
         assert process.stdin is not None
@@ -38,9 +39,11 @@ class Driver:
             process.stdin.flush()
         except BrokenPipeError as error:
             raise MeasureFailed("the measuring program has ended") from error
-        if not select.select([process.stdout], [], [], wait_s + GRACE_S)[0]:
+        try:
+            progress.wait_readable(f"the answer to {op}", process.stdout)
+        except progress.Stalled as error:
             process.kill()
-            raise MeasureFailed(f"no answer to {op} after {wait_s + GRACE_S:g} s")
+            raise MeasureFailed(str(error)) from error
         line = process.stdout.readline()
         if not line:
             raise MeasureFailed("the measuring program has ended")

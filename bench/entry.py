@@ -43,6 +43,7 @@ class Entry:
 
     `ask` is the request to the driver (with `op`), answered with `s` (seconds) or `samples` (list of seconds). `amount` is the
     jobs or bytes one measurement moves, for rates. `before` and `after` are requests made once around all rounds.
+    `cpu_samples` are the whole machine's CPU seconds in each round, for the groups that have such a row.
     """
 
     group: str
@@ -54,6 +55,7 @@ class Entry:
     before: Request | None = None
     after: Request | None = None
     samples: list[float] = field(default_factory=list)
+    cpu_samples: list[float] = field(default_factory=list)
     failure: str = ""
 
 

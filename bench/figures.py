@@ -11,7 +11,7 @@ import dataclasses
 import json
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import jinja2
@@ -26,6 +26,8 @@ from suite import CASES
 PAGE, README, PUBLISHED = "docs/performance.md", "README.md", "bench/published.json"
 TEMPLATES = Path(__file__).with_name("templates")
 ROUNDS_MIN = 3
+OURS = ("xos", "Xtreem")
+"""How the names of our own contenders begin."""
 MARKED = re.compile(r"(<!-- figures: (\w+) -->).*?(<!-- end -->)", re.DOTALL)
 
 Run = dict[str, Results]
@@ -87,6 +89,17 @@ class Figures:
     def median(self, table: str, row: str, contender: str) -> str:
         return report.median_text(self.one(table, row, contender))
 
+    def has(self, table: str, contender: str) -> bool:
+        return any((figure.table, figure.contender) == (table, contender) for figure in self._all)
+
+    def fastest(self, table: str, row: str, titles: Mapping[str, str] | None = None, without: Collection[str] = ()) -> str:
+        """Return the name and the median of a row's fastest peer, such as `NFS: 1.20 s`. `without` are no peers."""
+        peers = [one for one in self.pick(table, {row: row}) if not one.contender.startswith(OURS) and one.contender not in without]
+        if not peers:
+            raise Refused(f"the table {table!r} has no peer in the row {row!r}")
+        best = min(peers, key=lambda figure: figure.median if figure.unit == "s" else -figure.median)
+        return f"{(titles or {}).get(best.contender, best.contender)}: {report.median_text(best)}"
+
     def times(self, table: str, contender: str, other: str) -> str:
         """Return the smallest and the largest ratio of two contenders' medians over the rows of a table."""
         ours = self.pick(table, contenders={contender: contender})
@@ -108,6 +121,8 @@ def environment(run: Run, templates: Path) -> jinja2.Environment:
         "versions": {name: version for results in run.values() for name, version in results.versions.items()},
         "pick": figures.pick,
         "median": figures.median,
+        "has": figures.has,
+        "fastest": figures.fastest,
         "times": figures.times,
     }
     return found

@@ -39,7 +39,6 @@ from peers.filesystems import (
 from peers.nfs import Nfs
 from results import OUT, Results, recording
 
-LOAD_S = 1200
 GIVEN_BACK_S = 2.5
 """A virtual machine gives free memory back to its host every two seconds (free page reporting), and to get it again takes longer than to read it full from
 the disk. A run that begins at once still has what the one before freed."""
@@ -132,7 +131,7 @@ def load(contender: FileSystem, folder: str, group: str, scale: float, cost: Cos
         os.sync()  # what the one before has left
         time.sleep(GIVEN_BACK_S)
     before = contender.daemons()
-    rates = contender.load(folder, group, scale, LOAD_S)
+    rates = contender.load(folder, group, scale)
     cost.add(before, contender.daemons())
     return rates
 

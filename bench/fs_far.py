@@ -23,7 +23,6 @@ from results import OUT, recording
 from xtreemos.lab import slowlink
 
 LOAD = [sys.executable, "-I", str(Path(__file__).with_name("fs_far_load.py"))]
-LOAD_S = 600
 
 
 class FarOurs(Ours):
@@ -33,9 +32,9 @@ class FarOurs(Ours):
         """Bring the lab up and make the files."""
         Ours.users.add(self.name)
         shape = ["--nodes", "2", "--core", "1", "--sites", "2", "--site-delay", str(delay_ms)]
-        subprocess.run([self.xos, "lab", "up", "--name", self.lab, *shape], check=True, stdout=subprocess.DEVNULL, timeout=LOAD_S)
-        self.mounted = Path(json.loads(self.run(["xos", "fs", "mkvol", "far", *self.options, "--json"], LOAD_S))["path"])
-        self.run([*LOAD, str(self.mounted), "--make", numpy, "--leases"], LOAD_S)
+        subprocess.run([self.xos, "lab", "up", "--name", self.lab, *shape], check=True, stdout=subprocess.DEVNULL)
+        self.mounted = Path(json.loads(self.run(["xos", "fs", "mkvol", "far", *self.options, "--json"]))["path"])
+        self.run([*LOAD, str(self.mounted), "--make", numpy, "--leases"])
         self.node = "n2"
 
 
@@ -45,11 +44,11 @@ class FarNfs(Nfs):
     def prepare(self, work: Path, delay_ms: int, numpy: str) -> None:
         """Start server and client, make the files in the export, and delay the cable."""
         self.open(work)
-        self.server.call([*LOAD, str(work / "export"), "--make", numpy], LOAD_S)
+        self.server.call([*LOAD, str(work / "export"), "--make", numpy])
         ways = json.dumps({"slow": {SERVER: [2 * delay_ms, 0]}})
         line = f"echo {shlex.quote(ways)} | nice -n -10 {shlex.join([sys.executable, '-I', slowlink.__file__])}"
         self.client.spawn(["sh", "-c", line], work / "slowlink.log")
-        self._until("the delay line", lambda: self._can(self.client, ["ip", "link", "set", "slow", "txqueuelen", "20000", "up"]))
+        self.client.wait_can(["ip", "link", "set", "slow", "txqueuelen", "20000", "up"])
         address = json.loads(self.server.call(["ip", "-j", "link", "show", "cable"]))[0]["address"]
         detour = f"""
             sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.cable.rp_filter=0
@@ -67,7 +66,7 @@ def measure(name: str, delay_ms: int, numpy: str) -> tuple[str, dict[str, float]
     """Return a contender's title, and the seconds of each workload."""
     with tempfile.TemporaryDirectory(prefix="work-", dir=OUT) as work, contextlib.closing(CONTENDERS[name]()) as contender:
         contender.prepare(Path(work) / name, delay_ms, numpy)
-        return contender.name, json.loads(contender.run([*LOAD, str(contender.mounted)], LOAD_S))
+        return contender.name, json.loads(contender.run([*LOAD, str(contender.mounted)]))
 
 
 def main() -> int:

@@ -21,7 +21,6 @@ from peers.filesystems import FileSystem, GlusterReplica, LocalDisk, MooseCopied
 from peers.nfs import Nfs
 from results import OUT, Results, recording
 
-LOAD_S = 3600
 CONTENDERS = {
     "local": LocalDisk,
     "xtreemfs": OursCopied,
@@ -50,17 +49,17 @@ def make_inputs() -> None:
             [*git, "commit", "--quiet", "--message", "all"],
             [*git, "bundle", "create", "--quiet", str(INPUTS / "tree.bundle"), "HEAD"],
         ):
-            subprocess.run(argv, check=True, timeout=600)
+            subprocess.run(argv, check=True)
 
 
 def measure(contender: FileSystem, results: Results, *, busy: bool) -> None:
     """Run one round of one contender."""
     print(f"bench: {contender.name}", file=sys.stderr, flush=True)
     folder = contender.fresh_folder()
-    rates = contender.load(folder, "home", 1.0, LOAD_S)
-    rates |= contender.load_elsewhere(folder, "first_import", LOAD_S)
+    rates = contender.load(folder, "home", 1.0)
+    rates |= contender.load_elsewhere(folder, "first_import")
     if busy:
-        rates |= contender.load(folder, "busy", 1.0, LOAD_S)
+        rates |= contender.load(folder, "busy", 1.0)
     contender.remove_folder(folder)
     os.sync()  # the next contender must not wait for this one's data
     for workload, rate in rates.items():

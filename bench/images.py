@@ -46,7 +46,7 @@ def content(size_bytes: int) -> list[images.Entry]:
 
 def seconds(lab: Grid, script: str, **how: object) -> float:
     """Return how long a script takes, less the way into the lab. A failed command fails the benchmark."""
-    return int(lab.out(f"set -e; began=$(date +%s%N); {script} >&2; echo $(($(date +%s%N) - began))", timeout_s=1800, **how)) / 1e9
+    return int(lab.out(f"set -e; began=$(date +%s%N); {script} >&2; echo $(($(date +%s%N) - began))", **how)) / 1e9
 
 
 def measure(lab: Grid, results: Results) -> None:
@@ -88,7 +88,7 @@ def main() -> None:
     copy = f"{images.tool('skopeo')} --insecure-policy copy -q --dest-tls-verify=false oci:{PLACE}/oci:1 docker://{REF}"
     with recording(chosen, image_mb=len(layer) // 10**6) as results:
         for _round in range(chosen.rounds):
-            with own_lab(f"images{os.getpid()}", "--nodes", "2", "--core", "1") as lab:
+            with own_lab(f"images{os.getpid()}", "--nodes", "2", "--core", "1", is_patient=True) as lab:
                 images.write_layout(lab.file("n1", PLACE) / "oci", "1", [layer])
                 with images.registry(lab, PLACE):
                     seconds(lab, copy, user=None)

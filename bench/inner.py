@@ -3,6 +3,7 @@
 Reads one JSON request a line on stdin, does it, writes one JSON answer a line: `{"ok": true, ...}` or `{"ok": false, "error": text}`.
 Every contender is measured by this same program, so its own cost (a fork, an exec, a poll) is in every row alike; the row
 "local process" shows that cost. Standard library only, and small: a large process forks slowly. It must not know who is measured.
+It has no time limits: `driver.py` kills it when it stalls.
 """
 
 from __future__ import annotations
@@ -45,13 +46,9 @@ class PtyChild:
         self.pidfd = os.pidfd_open(self.pid)
         self.output = bytearray()
 
-    def read_some(self, deadline: float) -> bool:
-        """Take output until there was some (True) or the program ended (False); raise Failed after `deadline`."""
-        left = deadline - time.perf_counter()
-        ready = select.select([self.fd, self.pidfd], [], [], max(0.0, left))[0]
-        if not ready:
-            raise Failed("timed out")
-        if self.fd in ready:
+    def read_some(self) -> bool:
+        """Take output until there was some (True) or the program ended (False)."""
+        if self.fd in select.select([self.fd, self.pidfd], [], [])[0]:
             try:
                 data = os.read(self.fd, 65536)
             except OSError:  # EIO: the other end of the terminal is closed
@@ -59,7 +56,7 @@ class PtyChild:
             if data:
                 self.output += data
                 return True
-            select.select([self.pidfd], [], [], max(0.0, left))
+            select.select([self.pidfd], [], [])
         return False
 
     def finish(self) -> int:
@@ -72,33 +69,24 @@ class PtyChild:
         return os.waitstatus_to_exitcode(status)
 
 
-def timed_pty(argv: list[str], timeout_s: float) -> float:
+def timed_pty(argv: list[str]) -> float:
     """Seconds from start to exit of a program on a terminal."""
     start = time.perf_counter()
     child = PtyChild(argv)
-    failure = ""
-    try:
-        while child.read_some(start + timeout_s):
-            pass
-        took = time.perf_counter() - start
-    except Failed as error:
-        failure = str(error)
-    code = child.finish()
-    if failure or code:
-        raise Failed(f"{argv[0]}: {failure or f'exit code {code}'}: {tail(child.output)}")
+    while child.read_some():
+        pass
+    took = time.perf_counter() - start
+    if code := child.finish():
+        raise Failed(f"{argv[0]}: exit code {code}: {tail(child.output)}")
     return took
 
 
-def timed_plain(argv: list[str], timeout_s: float, text: str = "") -> tuple[float, str]:
+def timed_plain(argv: list[str], text: str = "") -> tuple[float, str]:
     """Seconds from start to exit of a program without a terminal, and its output; `text` is its standard input."""
     start = time.perf_counter()
     stdin = subprocess.PIPE if text else subprocess.DEVNULL
     with subprocess.Popen(argv, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
-        try:
-            out, err = child.communicate(text.encode() or None, timeout=timeout_s)
-        except subprocess.TimeoutExpired as error:
-            child.kill()
-            raise Failed(f"{argv[0]}: timed out after {timeout_s:g} s") from error
+        out, err = child.communicate(text.encode() or None)
         took = time.perf_counter() - start
     if child.returncode:
         raise Failed(f"{argv[0]}: exit code {child.returncode}: {tail(err or out)}")
@@ -114,44 +102,43 @@ def tail(data: bytes | bytearray) -> str:
 
 
 def op_run(
-    argv: list[str], pty: bool = False, timeout_s: float = 60, before: list[dict[str, Any]] | None = None, lines_min: int = 0
+    argv: list[str], pty: bool = False, before: list[dict[str, Any]] | None = None, lines_min: int = 0
 ) -> dict[str, Any]:
     """One start-to-exit time; `before` are commands `{argv, input}` to do first, not timed. `lines_min`: its output has as many."""
     for command in before or []:
-        timed_plain(command["argv"], timeout_s, command.get("input", ""))
+        timed_plain(command["argv"], command.get("input", ""))
     if pty:
-        return {"s": timed_pty(argv, timeout_s)}
-    took, text = timed_plain(argv, timeout_s)
+        return {"s": timed_pty(argv)}
+    took, text = timed_plain(argv)
     if text.count("\n") < lines_min:
         raise Failed(f"{argv[0]}: {text.count(chr(10))} lines came, {lines_min} were wanted")
     return {"s": took}
 
 
-def op_text(argv: list[str], timeout_s: float = 60) -> dict[str, Any]:
+def op_text(argv: list[str]) -> dict[str, Any]:
     """A command's output, for versions and listings."""
-    took, text = timed_plain(argv, timeout_s)
+    took, text = timed_plain(argv)
     return {"s": took, "text": text[-OUTPUT_KEPT_BYTES:]}
 
 
-def op_told(argv: list[str], timeout_s: float = 300) -> dict[str, Any]:
+def op_told(argv: list[str]) -> dict[str, Any]:
     """Seconds as the command itself measured and printed them: without its own start."""
-    return {"s": float(timed_plain(argv, timeout_s)[1])}
+    return {"s": float(timed_plain(argv)[1])}
 
 
 SESSIONS: dict[str, PtyChild] = {}
 
 
-def op_echo_open(key: str, argv: list[str], timeout_s: float = 60) -> dict[str, Any]:
+def op_echo_open(key: str, argv: list[str]) -> dict[str, Any]:
     """Start an echoing program on a terminal; it must print READY once its terminal is raw."""
     child = SESSIONS[key] = PtyChild(argv)
-    deadline = time.perf_counter() + timeout_s
     while b"READY" not in child.output:
-        if not child.read_some(deadline):
+        if not child.read_some():
             raise Failed(f"{argv[0]}: ended before it was ready: {tail(child.output)}")
     return {}
 
 
-def op_echo(key: str, count: int, pause_s: float = 0.004, timeout_s: float = 10) -> dict[str, Any]:
+def op_echo(key: str, count: int, pause_s: float = 0.004) -> dict[str, Any]:
     """Times of `count` single bytes from write to echo. The pause is a (fast) typist, not a wait for something."""
     child = SESSIONS.get(key)
     if child is None:
@@ -163,7 +150,7 @@ def op_echo(key: str, count: int, pause_s: float = 0.004, timeout_s: float = 10)
         start = time.perf_counter()
         os.write(child.fd, byte)
         while byte not in child.output:
-            if not child.read_some(start + timeout_s):
+            if not child.read_some():
                 raise Failed("the echoing program ended")
         samples.append(time.perf_counter() - start)
         time.sleep(pause_s)
@@ -179,10 +166,9 @@ def op_echo_close(key: str) -> dict[str, Any]:
     return {}
 
 
-def op_pipe(argv: list[str], send_bytes: int, want_bytes: int, timeout_s: float = 600) -> dict[str, Any]:
+def op_pipe(argv: list[str], send_bytes: int, want_bytes: int) -> dict[str, Any]:
     """Push `send_bytes` zeros into a program and take all its output, which must be `want_bytes` long; time of the whole."""
     start = time.perf_counter()
-    deadline = start + timeout_s
     child = subprocess.Popen(argv, stdin=subprocess.PIPE if send_bytes else subprocess.DEVNULL, stdout=subprocess.PIPE)
     assert child.stdout is not None
     got, left, open_end = 0, send_bytes, True
@@ -191,10 +177,7 @@ def op_pipe(argv: list[str], send_bytes: int, want_bytes: int, timeout_s: float 
         os.set_blocking(source, False)
     try:
         while open_end or left:  # a program may close its output long before it has read its input
-            wait_s = max(0.0, deadline - time.perf_counter())
-            readable, writable, _ = select.select([sink] if open_end else [], [source] if left else [], [], wait_s)
-            if not readable and not writable:
-                raise Failed(f"{argv[0]}: timed out with {left} bytes to send and {got} received")
+            readable, writable, _ = select.select([sink] if open_end else [], [source] if left else [], [])
             if readable:
                 size = len(os.read(sink, 1 << 20))
                 got += size
@@ -203,7 +186,7 @@ def op_pipe(argv: list[str], send_bytes: int, want_bytes: int, timeout_s: float 
                 left -= os.write(source, BLOCK[: min(left, len(BLOCK))])
                 if not left and child.stdin:
                     child.stdin.close()
-        code = child.wait(max(1.0, deadline - time.perf_counter()))
+        code = child.wait()
     finally:
         if child.poll() is None:
             child.kill()
@@ -214,7 +197,7 @@ def op_pipe(argv: list[str], send_bytes: int, want_bytes: int, timeout_s: float 
 
 
 def op_batch(
-    submit: list[str], repeat: int, done: list[str], done_when: str, poll_s: float = 0.1, timeout_s: float = 900
+    submit: list[str], repeat: int, done: list[str], done_when: str, poll_s: float = 0.1
 ) -> dict[str, Any]:
     """Submit `repeat` times, one after the other, then wait until all is done.
 
@@ -224,21 +207,18 @@ def op_batch(
     start = time.perf_counter()
     ids = []
     for _ in range(repeat):
-        _, text = timed_plain(submit, timeout_s)
+        _, text = timed_plain(submit)
         ids += text.split()[-1:] if repeat > 1 else text.split()
     submitted = time.perf_counter() - start
-    left = timeout_s - submitted
     if done_when == "exit":
-        timed_plain(done + ids, left)
+        timed_plain(done + ids)
     else:
-        while timed_plain(done, left)[1].strip():
-            if time.perf_counter() - start > timeout_s:
-                raise Failed(f"not done after {timeout_s:g} s")
+        while timed_plain(done)[1].strip():
             time.sleep(poll_s)
     return {"submit_s": submitted, "s": time.perf_counter() - start, "ids": len(ids)}
 
 
-def op_kill(start: list[str], find: list[str] | None, kill: list[str], timeout_s: float = 60) -> dict[str, Any]:
+def op_kill(start: list[str], find: list[str] | None, kill: list[str]) -> dict[str, Any]:
     """Time from starting a kill command until a foreground job's client has seen its end.
 
     `start` prints `READY ID`; `find` (if given) prints the id instead. `{id}` in `kill` stands for it, `{pid}` for the client's process.
@@ -246,16 +226,15 @@ def op_kill(start: list[str], find: list[str] | None, kill: list[str], timeout_s
     child = PtyChild(start)
     failure, took = "", 0.0
     try:
-        deadline = time.perf_counter() + timeout_s
         while b"\n" not in child.output.partition(b"READY ")[2]:
-            if not child.read_some(deadline):
+            if not child.read_some():
                 raise Failed(f"ended before it was ready: {tail(child.output)}")
         name = child.output.partition(b"READY ")[2].split(b"\n")[0].strip().decode()
         if find:
-            name = timed_plain(find, timeout_s)[1].split()[-1]
+            name = timed_plain(find)[1].split()[-1]
         begin = time.perf_counter()
-        timed_plain([word.replace("{id}", name).replace("{pid}", str(child.pid)) for word in kill], timeout_s)
-        while child.read_some(deadline):
+        timed_plain([word.replace("{id}", name).replace("{pid}", str(child.pid)) for word in kill])
+        while child.read_some():
             pass
         took = time.perf_counter() - begin
     except (Failed, IndexError) as error:
@@ -266,14 +245,14 @@ def op_kill(start: list[str], find: list[str] | None, kill: list[str], timeout_s
     return {"s": took}
 
 
-def op_messages(address: str, greet: str, listen: str, ready: str, send: str, comes: str, count: int, timeout_s: float = 120) -> dict[str, Any]:
+def op_messages(address: str, greet: str, listen: str, ready: str, send: str, comes: str, count: int) -> dict[str, Any]:
     """Time from the first of `count` messages that one process publishes until another one has read them all.
 
     `address`: of the server, HOST:PORT or a path (with variables of the environment); both say `greet`. The reader says `listen` and waits for
     `ready`. `send` is what publishes one message, `comes` what the reader gets of it.
     """
-    reader = connected(address, greet + listen, ready, timeout_s)
-    writer = connected(address, greet, "", timeout_s)
+    reader = connected(address, greet + listen, ready)
+    writer = connected(address, greet, "")
     start = time.perf_counter()
     child = os.fork()
     if child == 0:
@@ -296,11 +275,10 @@ def op_messages(address: str, greet: str, listen: str, ready: str, send: str, co
         writer.close()
 
 
-def connected(address: str, words: str, ready: str, timeout_s: float) -> socket.socket:
+def connected(address: str, words: str, ready: str) -> socket.socket:
     """Connect, say `words`, and wait until `ready` came."""
     host, colon, port = address.rpartition(":")
     sock = socket.socket(socket.AF_INET if colon else socket.AF_UNIX)
-    sock.settimeout(timeout_s)
     sock.connect((host, int(port)) if colon else os.path.expandvars(address))
     sock.sendall(words.encode())
     heard = b""

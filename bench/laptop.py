@@ -13,7 +13,6 @@ from kits.grid import own_lab
 from kits.laptop import Laptop, added
 from results import recording
 
-LIMIT_S = 1800
 FILES_A_FOLDER, FILE_BYTES = 100, 4096
 OURS, SCP, RSYNC = "xos fs cp -q --node n2", "scp -q -F ssh.conf", "rsync -a -e 'ssh -F ssh.conf'"
 CASES = {  # name: ours, the peer's
@@ -31,18 +30,17 @@ def prepare(laptop: Laptop, *, mib: int, files: int) -> None:
             mkdir -p small/$n; head -c {FILES_A_FOLDER * FILE_BYTES} /dev/urandom | split -b {FILE_BYTES} - small/$n/
         done
         {OURS} -r large small home:""",
-        timeout_s=LIMIT_S,
     )
 
 
 def took_s(laptop: Laptop, case: str, command: str) -> float:
     source, direction = case.split("-")
-    seconds = float(laptop.out(f"TIMEFORMAT=%R; {{ time {command}; }} 2>&1", timeout_s=LIMIT_S).split()[-1])
+    seconds = float(laptop.out(f"TIMEFORMAT=%R; {{ time {command}; }} 2>&1").split()[-1])
     check = f"diff -rq {source} copy && rm -r copy && sync ."
     if direction == "up":
-        laptop.grid.out(f"xos run --node n2 -- sh -c '{check}'", timeout_s=LIMIT_S)
+        laptop.grid.out(f"xos run --node n2 -- sh -c '{check}'")
     else:
-        laptop.out(check, timeout_s=LIMIT_S)
+        laptop.out(check)
     return seconds
 
 
@@ -56,7 +54,7 @@ def main() -> None:
     args = parser.parse_args()
     with (
         recording(args) as results,
-        own_lab(f"bench-{os.getpid()}-laptop", "--nodes", "2", "--core", "1") as lab,
+        own_lab(f"bench-{os.getpid()}-laptop", "--nodes", "2", "--core", "1", is_patient=True) as lab,
         added(lab) as laptop,
     ):
         laptop.login()

@@ -18,7 +18,7 @@ END_FAR_END = "mkdir -p other && cd other && xos run --cwd copy -- true && xos c
 
 
 def took_s(laptop: Laptop, command: str) -> float:
-    return float(laptop.out(f"cd project; TIMEFORMAT=%R; {{ time {{ {command}; }}; }} 2>&1", timeout_s=600).split()[-1])
+    return float(laptop.out(f"cd project; TIMEFORMAT=%R; {{ time {{ {command}; }}; }} 2>&1").split()[-1])
 
 
 def cold_s(laptop: Laptop) -> float:
@@ -34,7 +34,7 @@ def main() -> None:
     args = parser.parse_args()
     with (
         recording(args) as results,
-        own_lab(f"bench-{os.getpid()}-edit", "--nodes", "2", "--core", "1") as lab,
+        own_lab(f"bench-{os.getpid()}-edit", "--nodes", "2", "--core", "1", is_patient=True) as lab,
         added(lab) as laptop,
     ):
         laptop.login()

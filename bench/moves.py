@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import progress
 from box import Box
 from peers.crun import Crun
 from results import Results, recording
@@ -127,10 +128,9 @@ def repeated_checkpoints(name: str, size_mb: int, percent: int, rounds: int, res
     idle_mb, beside_mb = float(shell(DAEMONS_MB, "n2")), 0.0
     job = shell(f"xos sub --keep 3s --node n2 -- python3 -c '{TICKER}' {size_mb} {percent} </dev/null").strip()
     sizes: dict[float, int] = {}
-    until_s = time.monotonic() + 300 + 30 * rounds
+    activity = progress.Activity()
     while len(sizes) < rounds + 2:  # the first checkpoint may come before all memory is filled
-        if time.monotonic() > until_s:
-            raise RuntimeError(f"job {job} is not saved")
+        activity.check(f"the checkpoints of job {job}", progress.STEP_IDLE_S)
         time.sleep(0.5)
         sizes |= {row["made_at"]: row["bytes"] for row in json.loads(shell("xos checkpoint --json")) if row["id"] == job}
         beside_mb = max(beside_mb, float(shell(DAEMONS_MB, "n2")) - idle_mb)

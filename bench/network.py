@@ -64,7 +64,7 @@ wg set wg{n} listen-port 51820 private-key <(echo {key}) peer {peer} allowed-ips
 """
 BETWEEN_NODES = {"one TLS stream": f"{OTHER} tls", "wireguard-go": "10.9.2.2", "vxlan, not encrypted": "10.9.1.2"}
 BOTH_PROBES = "$XOS_RSH -n p1 python3 probe.py serve p1 & python3 probe.py ask p1; wait"
-AWAIT_VXLAN = 'timeout 20 sh -c "until ip route | grep -q xv0 && $XOS_RSH -n p1 ip route | grep -q xv0; do sleep 0.05; done"'
+AWAIT_VXLAN = "until ip route | grep -q xv0 && $XOS_RSH -n p1 ip route | grep -q xv0; do sleep 0.5; done"
 TIMED = "a=$EPOCHREALTIME; {}; echo $a $EPOCHREALTIME"
 ENCRYPTED, PRIVATE = "parts, encrypted", "parts, `--private-network`"
 JOBS = {ENCRYPTED: "node==n1 or node==n2", PRIVATE: "cluster==hall", "parts, by a relay": "node==n3 or node==n4"}

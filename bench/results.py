@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+import progress
 import report
 from stats import Figure
 
@@ -34,6 +35,7 @@ PEERS = {
     "Slurm": "slurm-wlm",
     "OpenSSH": "openssh-server",
     "NFS-Ganesha": "nfs-ganesha",
+    "GlusterFS": "glusterfs-server",
     "Redis": "redis-server",
     "etcd": "etcd-server",
 }
@@ -74,7 +76,7 @@ def recording(options: argparse.Namespace, **sizes: Any) -> Iterator[Results]:
     finally:
         print(f"\n{report.tables(results.figures)}\n", flush=True)
     results.loads.append(settled_load())
-    results.versions = versions()
+    results.versions |= versions()
     path.write_bytes(msgspec.json.encode(results))
     print(f"{results.hardware}; {results.loads[0]:.0%} busy before and {results.loads[1]:.0%} after. The samples are in {path}.")
 
@@ -83,17 +85,11 @@ def settled_load() -> float:
     """Return the busy share of the processors, after waiting up to BENCH_SETTLE_S seconds for an idle machine."""
     deadline_s = time.monotonic() + float(os.environ.get("BENCH_SETTLE_S", "0"))
     while True:
-        before = _ticks()
+        began_s, before_s = time.monotonic(), progress.busy_s()
         time.sleep(LOAD_WINDOW_S)
-        busy, total = (now - then for now, then in zip(_ticks(), before, strict=True))
-        if busy / total <= IDLE_LOAD_MAX or time.monotonic() > deadline_s:
-            return round(busy / total, 3)
-
-
-def _ticks() -> tuple[int, int]:
-    """Return the busy ticks and all ticks since the boot. Waits for a disk, and time that a hypervisor took, count as busy."""
-    user, nice, system, idle, *others = map(int, _text("/proc/stat").split()[1:9])
-    return (busy := user + nice + system + sum(others)), busy + idle
+        share = (progress.busy_s() - before_s) / (time.monotonic() - began_s) / (os.cpu_count() or 1)
+        if share <= IDLE_LOAD_MAX or time.monotonic() > deadline_s:
+            return round(share, 3)
 
 
 def hardware() -> str:
@@ -102,7 +98,7 @@ def hardware() -> str:
     model = _field(processors, "model name", ":") or platform.machine()
     memory_gib = int(_field(_text("/proc/meminfo"), "MemTotal", ":").split()[0]) / 2**20
     kind = "a virtual machine" if "hypervisor" in processors else "a machine"
-    disk = subprocess.check_output(["findmnt", "-no", "FSTYPE", "-T", ROOT], text=True, timeout=10).split()[0]
+    disk = subprocess.check_output(["findmnt", "-no", "FSTYPE", "-T", ROOT], text=True).split()[0]
     system = _field(_text("/etc/os-release"), "PRETTY_NAME", "=").strip('"') or "Linux"
     return (
         f"{kind} with {os.cpu_count()} cores ({model}), {memory_gib:.0f} GiB of memory, {disk}, {system}, "
@@ -113,7 +109,7 @@ def hardware() -> str:
 def versions() -> dict[str, str]:
     """Return the upstream version of each compared system that is installed."""
     query = ["dpkg-query", "-W", "-f", "${Package} ${source:Upstream-Version}\n", *PEERS.values()]
-    lines = subprocess.run(query, check=False, capture_output=True, text=True, timeout=60).stdout.splitlines()
+    lines = subprocess.run(query, check=False, capture_output=True, text=True).stdout.splitlines()
     found = dict(line.partition(" ")[::2] for line in lines)
     return {name: found[package] for name, package in PEERS.items() if found.get(package)}
 

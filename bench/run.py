@@ -21,12 +21,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import progress
 from driver import Driver, MeasureFailed
 from entry import FULL, QUICK, Contender, Entry, Sizes
 from packages import install_packages
+from peers import hyperqueue
 from peers.crun import Crun, Local
 from peers.etcd import Etcd
-from peers.ours import Ours
+from peers.ours import Ours, Released
 from peers.pools import Pools
 from peers.ray import Ray
 from peers.redis import Redis
@@ -34,12 +36,15 @@ from peers.slurm import Slurm
 from peers.ssh import Ssh
 from results import OUT, Results, recording
 
-WAIT_S = {"batch": 900.0, "pipe": 300.0, "told": 300.0}
+CPU_ROWS = {"batch-array": "CPU time of an array's task"}
+CLEAN_UP_S = 1.0  # the CPU time of a round includes this time after its end, in which daemons remove what the jobs have left
 CONTENDERS: dict[str, Callable[[], Contender]] = {
     "xos": Ours,
+    "xos-released": Released,
     "ssh": Ssh,
     "slurm": lambda: Slurm(tuned=True),
     "slurm-plain": lambda: Slurm(tuned=False),
+    "hyperqueue": hyperqueue.HyperQueue,
     "redis": Redis,
     "etcd": Etcd,
     "ray": Ray,
@@ -50,6 +55,7 @@ CONTENDERS: dict[str, Callable[[], Contender]] = {
 GROUPS = {  # the key of an entry's group: its table, its row and its unit
     "pty": ("programs", "`true` on a terminal, from start to exit", "s"),
     "plain": ("programs", "`true` without a terminal, from start to exit", "s"),
+    "ps-ended": ("programs", "listing the ended jobs", "s"),  # first: `ps` leaves ended jobs
     "ps": ("programs", "listing the jobs", "s"),
     "batch-one": ("programs", "short jobs, submitted one by one", "jobs/s"),
     "batch-array": ("programs", "short jobs, submitted as an array", "jobs/s"),
@@ -81,6 +87,7 @@ def main() -> int:
     with recording(options, **dataclasses.asdict(sizes)) as results, contextlib.ExitStack() as stack:
         remove_leftovers()
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"work-{os.getpid()}-", dir=OUT)))
+        results.versions[hyperqueue.HyperQueue.name] = hyperqueue.VERSION
         contenders = []
         for key in options.only or CONTENDERS:
             contender = CONTENDERS[key]()
@@ -132,7 +139,7 @@ def weigh(contenders: list[Contender], sizes: Sizes, results: Results) -> None:
     skip = [str(Path(__file__).parent), "inner.py", "boxinit"]
 
     def look(driver: Driver) -> list[dict[str, Any]]:
-        return driver.ask("daemons", wait_s=sizes.idle_s + 30, seconds=sizes.idle_s, skip=skip)["rows"]
+        return driver.ask("daemons", seconds=sizes.idle_s, skip=skip)["rows"]
 
     for _round in range(sizes.batch_rounds):
         with ThreadPoolExecutor() as pool:
@@ -163,6 +170,8 @@ def measure(entries: list[Entry], results: Results, problems: list[str]) -> None
             problems.append(f"{entry.group}: {entry.label}: {entry.failure}")
         else:
             results.add(table, row, entry.label, unit, *(amount / took_s if amount else took_s for took_s in entry.samples))
+            for used_s in entry.cpu_samples:
+                results.add(table, CPU_ROWS[entry.group], entry.label, "s", used_s / amount)
         print(f"bench: {time.strftime('%H:%M:%S')} {entry.group:13} {entry.label:36} {entry.failure or 'done'}", flush=True)
 
 
@@ -170,17 +179,17 @@ def attempt(entry: Entry, request: dict[str, Any] | None, *, keep: bool) -> None
     """Make one request of an entry. After a failure nothing more is asked: a half-broken row is not a result."""
     if request is None or (entry.failure and request is not entry.after):
         return
+    before_s = progress.cpu_s()
     try:
-        answer = ask(entry.driver, request)
+        answer = entry.driver.ask(**request)
     except MeasureFailed as error:
         entry.failure = entry.failure or str(error)
         return
     if keep:
         entry.samples.append(statistics.median(answer["samples"]) if "samples" in answer else answer["s"])
-
-
-def ask(driver: Driver, request: dict[str, Any]) -> dict[str, Any]:
-    return driver.ask(**request, wait_s=WAIT_S.get(request["op"], 120.0))
+    if keep and entry.group in CPU_ROWS:
+        time.sleep(CLEAN_UP_S)
+        entry.cpu_samples.append(progress.cpu_s() - before_s)
 
 
 if __name__ == "__main__":

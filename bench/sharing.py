@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import progress
 from driver import Driver, MeasureFailed
 from entry import QUICK
 from packages import install_packages
@@ -115,12 +116,11 @@ def open_slurm(slurm: FairSlurm, stack: contextlib.ExitStack) -> System:
 
 
 def until(holds: Callable[[], bool], what: str) -> None:
-    """Poll a condition. MeasureFailed: it did not come true in time."""
-    deadline_s = time.monotonic() + WAIT_S_MAX
-    while not holds():
-        if time.monotonic() > deadline_s:
-            raise MeasureFailed(f"after {WAIT_S_MAX} s it is not true that {what}")
-        time.sleep(2)
+    """Poll a condition. MeasureFailed: it stayed false while the machine was idle."""
+    try:
+        progress.until(f"the state in which {what}", holds, idle_s=WAIT_S_MAX)
+    except progress.Stalled as error:
+        raise MeasureFailed(str(error)) from error
 
 
 def arrivals(seed: int, window_s: int) -> list[tuple[float, str]]:

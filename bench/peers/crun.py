@@ -67,9 +67,7 @@ class Crun(Contender):
         ]
 
     def facts(self) -> list[str]:
-        version = subprocess.run(
-            [self.crun, "--version"], check=True, capture_output=True, text=True, timeout=10
-        ).stdout.splitlines()[0]
+        version = subprocess.run([self.crun, "--version"], check=True, capture_output=True, text=True).stdout.splitlines()[0]
         return [f"{version}: a container on this machine, no network hop, no queue, no record"]
 
     def close(self) -> None:

@@ -9,11 +9,11 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar
 
 import daemons
+import progress
 from box import Box
 from daemons import Daemons
 from packages import self_signed
@@ -24,7 +24,6 @@ LOOK = [sys.executable, "-I", daemons.__file__]
 OURS = {"xtreemos.xtreemfs.mrc": "MRC", "xtreemos.xtreemfs.osd": "OSD", "xtreemos.xtreemfs.client": "mount process"}
 SERVER, CLIENT = "10.79.0.2", "10.79.0.1"
 CHUNK_PORT = 9422
-READY_S = 60.0
 
 
 class FileSystem(ABC):
@@ -40,7 +39,7 @@ class FileSystem(ABC):
         """Set it up, with its state below `work`."""
 
     @abstractmethod
-    def run(self, argv: list[str], timeout_s: float) -> str:
+    def run(self, argv: list[str]) -> str:
         """Run a command where the file system is mounted; RuntimeError with its words if it fails."""
 
     @abstractmethod
@@ -51,16 +50,16 @@ class FileSystem(ABC):
     def facts(self) -> str:
         """One line: version, what is durable when."""
 
-    def load(self, folder: str, group: str, scale: float, timeout_s: float) -> dict[str, float]:
+    def load(self, folder: str, group: str, scale: float) -> dict[str, float]:
         """Run one group of loads in `folder`."""
         argv = [sys.executable, "-I", str(LOAD), folder, "--only", group, "--scale", str(scale), *self.load_options()]
-        said = self.run(argv, timeout_s)
+        said = self.run(argv)
         rates: dict[str, float] = json.loads(said.strip().splitlines()[-1])
         return rates
 
-    def load_elsewhere(self, folder: str, group: str, timeout_s: float) -> dict[str, float]:
+    def load_elsewhere(self, folder: str, group: str) -> dict[str, float]:
         """Run one group of loads on a client that has nothing of `folder` cached. A local disk has no such client."""
-        return self.load(folder, group, 1.0, timeout_s)
+        return self.load(folder, group, 1.0)
 
     def load_options(self) -> list[str]:
         """What `fsload.py` has to know of it."""
@@ -69,16 +68,16 @@ class FileSystem(ABC):
     def fresh_folder(self) -> str:
         """Make a folder for one turn."""
         folder = f"{self.mounted}/turn-{time.time_ns()}"
-        self.run(["mkdir", folder], 60)
+        self.run(["mkdir", folder])
         return folder
 
     def remove_folder(self, folder: str) -> None:
         """Remove it."""
-        self.run(["rm", "-rf", folder], 600)
+        self.run(["rm", "-rf", folder])
 
     def forget_caches(self) -> None:
         """Drop the page cache of the machine, all servers' included; those who cache elsewhere drop that too."""
-        subprocess.run(["sync"], check=True, timeout=300)
+        subprocess.run(["sync"], check=True)
         Path("/proc/sys/vm/drop_caches").write_text("3\n")
 
     def daemons(self) -> Daemons:
@@ -96,13 +95,13 @@ class LocalDisk(FileSystem):
         work.mkdir(parents=True)
         self.mounted = work
 
-    def run(self, argv: list[str], timeout_s: float) -> str:
+    def run(self, argv: list[str]) -> str:
         """Run it here."""
-        return _run(argv, timeout_s)
+        return progress.run(argv)
 
     def facts(self) -> str:
         """Which file system."""
-        kind = _run(["stat", "-f", "-c", "%T", str(self.mounted)], 10).strip()
+        kind = progress.run(["stat", "-f", "-c", "%T", str(self.mounted)]).strip()
         return f"local: {kind} of this machine; what the others store on"
 
     def close(self) -> None:
@@ -136,19 +135,19 @@ class Boxed(FileSystem):
     def mount(self) -> None:
         """Mount on the client."""
 
-    def run(self, argv: list[str], timeout_s: float) -> str:
+    def run(self, argv: list[str]) -> str:
         """Run it in the client's box."""
-        return self.client.call(argv, timeout_s)
+        return self.client.call(argv)
 
-    def load_elsewhere(self, folder: str, group: str, timeout_s: float) -> dict[str, float]:
+    def load_elsewhere(self, folder: str, group: str) -> dict[str, float]:
         """Mount again first; the servers keep their caches."""
-        self.client.call(["umount", str(self.mounted)], 120)
+        self.client.call(["umount", str(self.mounted)])
         self.mount()
-        return self.load(folder, group, 1.0, timeout_s)
+        return self.load(folder, group, 1.0)
 
     def forget_caches(self) -> None:
         """Mount again, and drop the page cache."""
-        self.client.call(["umount", str(self.mounted)], 120)
+        self.client.call(["umount", str(self.mounted)])
         super().forget_caches()
         self.mount()
 
@@ -164,20 +163,6 @@ class Boxed(FileSystem):
         for box in reversed(getattr(self, "boxes", [])):
             box.close()
 
-    def _until(self, what: str, ready: Callable[[], bool]) -> None:
-        end = time.monotonic() + READY_S
-        while not ready():
-            if time.monotonic() > end:
-                raise RuntimeError(f"{what} did not come up within {READY_S:.0f} s")
-            time.sleep(0.2)
-
-    def _can(self, box: Box, argv: list[str]) -> bool:
-        try:
-            box.call(argv, 30)
-        except (RuntimeError, subprocess.SubprocessError):
-            return False
-        return True
-
 
 class Sshfs(Boxed):
     """sshfs with its defaults over one ssh connection."""
@@ -188,7 +173,7 @@ class Sshfs(Boxed):
         """An sshd with a key for us."""
         work = self.work
         for key in ("host_key", "user_key"):
-            _run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(work / key)], 30)
+            progress.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(work / key)])
         (work / "known_hosts").write_text(f"[{SERVER}]:{PORT} {(work / 'host_key.pub').read_text()}")
         text = SSHD_CONFIG.format(work=work, port=PORT, address=SERVER) + "Subsystem sftp internal-sftp\n"
         (work / "sshd_config").write_text(text)
@@ -200,11 +185,11 @@ class Sshfs(Boxed):
         """Mount; the first try may come before sshd listens."""
         options = f"IdentityFile={self.work}/user_key,UserKnownHostsFile={self.work}/known_hosts,allow_other,Port={PORT}"
         argv = ["sshfs", "-o", options, f"root@{SERVER}:{self.work}/export", str(self.mounted)]
-        self._until("sshd", lambda: self._can(self.client, argv))
+        self.client.wait_can(argv)
 
     def facts(self) -> str:
         """Its version."""
-        return f"{_run(['sshfs', '--version'], 10).splitlines()[0]}: defaults (caches up to 20 s old); creates are not durable when they return"
+        return f"{progress.run(['sshfs', '--version']).splitlines()[0]}: defaults (caches up to 20 s old); creates are not durable when they return"
 
 
 class Gluster(Boxed):
@@ -228,7 +213,7 @@ class Gluster(Boxed):
             brick.mkdir()
         replica = ["replica", str(self.copies)] if self.copies > 1 else []
         gluster = ["gluster", "--mode=script"]
-        self._until("glusterd", lambda: self._can(self.server, [*gluster, "pool", "list"]))
+        self.server.wait_can([*gluster, "pool", "list"])
         self.server.call([*gluster, "volume", "create", "bench", *replica, *(f"{SERVER}:{brick}" for brick in bricks), "force"])
         for option in self.options():
             self.server.call([*gluster, "volume", "set", "bench", *option.split()])
@@ -242,12 +227,12 @@ class Gluster(Boxed):
         """The FUSE client."""
         argv = ["glusterfs", f"--volfile-server={SERVER}", "--volfile-id=bench", str(self.mounted)]
         self.client.call(argv)
-        self._until("the mount", lambda: self._can(self.client, ["mountpoint", "-q", str(self.mounted)]))
+        self.client.wait_can(["mountpoint", "-q", str(self.mounted)])
 
     def facts(self) -> str:
         """Its version."""
         return (
-            f"{_run(['gluster', '--version'], 10).splitlines()[0]}: one brick, defaults; creates are not durable when they return"
+            f"{progress.run(['gluster', '--version']).splitlines()[0]}: one brick, defaults; creates are not durable when they return"
         )
 
 
@@ -259,7 +244,7 @@ class GlusterReplica(Gluster):
 
     def facts(self) -> str:
         """What differs."""
-        return "GlusterFS, replica 2: the same with two bricks, both at the other end of the cable"
+        return super().facts().replace("one brick", "two replicas, both at the other end of the cable")
 
 
 class GlusterTls(Gluster):
@@ -306,24 +291,24 @@ class Moose(Boxed):
         (self.work / "exports.cfg").write_text("* / rw,alldirs,admin,maproot=0:0\n* . rw\n")
         master = f"DATA_PATH={self.work}/master\nEXPORTS_FILENAME={self.work}/exports.cfg\nMATOML_LISTEN_HOST={SERVER}\n"
         (self.work / "master.cfg").write_text(master + "WORKING_USER=mfs\nWORKING_GROUP=mfs\n")
-        self.server.call(["mfsmaster", "-c", f"{self.work}/master.cfg", "start"], 60)
+        self.server.call(["mfsmaster", "-c", f"{self.work}/master.cfg", "start"])
         for number in range(self.copies):
             (disks := self.work / f"hdd{number}.cfg").write_text(f"{self.work}/disk{number}\n")
             chunk = f"DATA_PATH={self.work}/chunk{number}\nHDD_CONF_FILENAME={disks}\nMASTER_HOST={SERVER}\n"
             chunk += f"CSSERV_LISTEN_PORT={CHUNK_PORT + number}\nWORKING_USER=mfs\nWORKING_GROUP=mfs\n"
             (config := self.work / f"chunk{number}.cfg").write_text(chunk)
-            self.server.call(["mfschunkserver", "-c", str(config), "start"], 60)
+            self.server.call(["mfschunkserver", "-c", str(config), "start"])
 
     def mount(self) -> None:
         """The FUSE client; retried until master and chunk server know each other."""
         argv = ["mfsmount", str(self.mounted), "-H", SERVER]
-        self._until("mfsmaster", lambda: self._can(self.client, argv))
+        self.client.wait_can(argv)
         probe = f"echo x > {self.mounted}/.probe && sync {self.mounted}/.probe && rm {self.mounted}/.probe"
-        self._until("the chunk server", lambda: self._can(self.client, ["sh", "-c", probe]))
+        self.client.wait_can(["sh", "-c", probe])
 
     def facts(self) -> str:
         """Its version."""
-        said = subprocess.run(["mfsmaster", "-v"], capture_output=True, text=True, check=False, timeout=10)
+        said = subprocess.run(["mfsmaster", "-v"], capture_output=True, text=True, check=False)
         version = (said.stdout + said.stderr).strip().splitlines()[0]
         return f"MooseFS {version}: one master, one chunk server, defaults; neither creates nor fsync are durable when they return"
 
@@ -338,7 +323,7 @@ class MooseCopied(Moose):
         """Mount, and wait until new chunks go to both servers."""
         super().mount()
         probe = f"cd {self.mounted} && echo x > .probe && mfsfileinfo .probe | grep -q 'copy 2'; found=$?; rm .probe; exit $found"
-        self._until("the second chunk server", lambda: self._can(self.client, ["sh", "-c", probe]))
+        self.client.wait_can(["sh", "-c", probe])
 
 
 class MooseSynced(Moose):
@@ -371,23 +356,23 @@ class Ours(FileSystem):
         first = not Ours.users
         Ours.users.add(self.name)
         if first:
-            _run([self.xos, "lab", "up", "--name", self.lab, "--nodes", "3"], 180)
+            progress.run([self.xos, "lab", "up", "--name", self.lab, "--nodes", "3"])
         name = f"bench-{type(self).__name__.lower()}"
-        self.mounted = Path(json.loads(_run(self._in(["xos", "fs", "mkvol", name, *self.options, "--json"]), 60))["path"])
+        self.mounted = Path(json.loads(progress.run(self._in(["xos", "fs", "mkvol", name, *self.options, "--json"])))["path"])
         del work
 
     def _in(self, argv: list[str], node: str | None = None) -> list[str]:
         return [self.xos, "lab", "exec", "--name", self.lab, node or self.node, "--user", "alice", "--", *argv]
 
-    def run(self, argv: list[str], timeout_s: float) -> str:
+    def run(self, argv: list[str]) -> str:
         """Run it as alice on the node."""
-        return _run(self._in(argv), timeout_s)
+        return progress.run(self._in(argv))
 
-    def load_elsewhere(self, folder: str, group: str, timeout_s: float) -> dict[str, float]:
+    def load_elsewhere(self, folder: str, group: str) -> dict[str, float]:
         """Run it on n2."""
         self.node = "n2"
         try:
-            return self.load(folder, group, 1.0, timeout_s)
+            return self.load(folder, group, 1.0)
         finally:
             del self.node
 
@@ -399,7 +384,7 @@ class Ours(FileSystem):
         """MRC, OSD and mount process of the three nodes."""
         found: Daemons = {}
         for node in ("n1", "n2", "n3"):
-            said = _run([self.xos, "lab", "exec", "--name", self.lab, node, "--", *LOOK], 60)
+            said = progress.run([self.xos, "lab", "exec", "--name", self.lab, node, "--", *LOOK])
             found |= {key: one._replace(name=OURS[one.name]) for key, one in daemons.read(node, said).items() if one.name in OURS}
         return found
 
@@ -407,7 +392,7 @@ class Ours(FileSystem):
         """Take the lab down, if nobody else uses it."""
         Ours.users.discard(self.name)
         if not Ours.users:
-            _run([self.xos, "lab", "down", "--name", self.lab], 120)
+            progress.run([self.xos, "lab", "down", "--name", self.lab])
 
 
 class OursCopied(Ours):
@@ -453,11 +438,11 @@ class OursRemote(Ours):
     name = "XtreemFS, remote"
     groups = ("write", "read")
 
-    def load(self, folder: str, group: str, scale: float, timeout_s: float) -> dict[str, float]:
+    def load(self, folder: str, group: str, scale: float) -> dict[str, float]:
         """Let the other node make the file: it stays where it was made, whoever writes it."""
         if group == "write":
-            _run(self._in(["sh", "-c", f"echo > {folder}/data"], "n2"), 60)
-        return super().load(folder, group, scale, timeout_s)
+            progress.run(self._in(["sh", "-c", f"echo > {folder}/data"], "n2"))
+        return super().load(folder, group, scale)
 
     def facts(self) -> str:
         """Where the data is."""
@@ -491,10 +476,3 @@ class OursRemoteEncrypted(OursRemote):
     def facts(self) -> str:
         """What is stored, and where."""
         return "XtreemFS, remote, encrypted: the same for an encrypted file that lies on another node"
-
-
-def _run(argv: list[str], timeout_s: float) -> str:
-    done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=timeout_s, stdin=subprocess.DEVNULL)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(argv)[:200]}: {(done.stderr or done.stdout).strip()[-400:]}")
-    return done.stdout

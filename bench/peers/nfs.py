@@ -31,18 +31,18 @@ class Nfs(Boxed):
         config.write_text(CONFIG.format(work=self.work))
         self.server.call(["mkdir", "/run/rpcbind"])
         self.server.spawn(["rpcbind", "-f"], self.work / "rpcbind.log")
-        self._until("rpcbind", lambda: self._can(self.server, ["rpcinfo", "-p"]))
+        self.server.wait_can(["rpcinfo", "-p"])
         log = self.work / "ganesha.log"
         self.server.spawn(["ganesha.nfsd", "-F", "-f", str(config), "-L", str(log), "-p", "/run/ganesha.pid"], log)
-        self._until("NFS-Ganesha", lambda: self._can(self.server, ["rpcinfo", "-T", "tcp", SERVER, "nfs", "3"]))
+        self.server.wait_can(["rpcinfo", "-T", "tcp", SERVER, "nfs", "3"])
         compile_program(SOURCE, self.work / "nfsmount", "libnfs", "fuse3")
 
     def mount(self) -> None:
         """The client; its process goes on for as long as the mount."""
         self.client.spawn([str(self.work / "nfsmount"), SERVER, str(self.work / "export"), str(self.mounted)], self.work / "nfsmount.log")
-        self._until("the mount", lambda: self._can(self.client, ["mountpoint", "-q", str(self.mounted)]))
+        self.client.wait_can(["mountpoint", "-q", str(self.mounted)])
 
     def facts(self) -> str:
         """Its version."""
-        version = subprocess.run(["dpkg-query", "-W", "-f", "${Version}", "nfs-ganesha"], check=True, capture_output=True, text=True, timeout=30)
+        version = subprocess.run(["dpkg-query", "-W", "-f", "${Version}", "nfs-ganesha"], check=True, capture_output=True, text=True)
         return f"NFS: version 3, NFS-Ganesha {version.stdout}, client libnfs on FUSE; caches of 3 s; creates are not durable when they return"

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import progress
 from driver import Driver
 from entry import Entry, Sizes
 from peers.pools import calls_entry
 from peers.ray import handover_entry
 from peers.ssh import pipe_entries
 from peers.stores import store_entries, stream_entry
+from results import ROOT
 
 LAB = f"bench{os.getpid()}"
 CORE = 1  # nodes that carry the fabric; the others join a server that is already there
 TARGET = "n2"
 XOS = str(Path(sys.executable).with_name("xos"))
-UP_S = 180.0
+RELEASE = (ROOT / "tests/released/commits").read_text(encoding="utf-8").split()[-2]
+END_HELD = "xos kill $(xos ps | awk 'NR > 1 {print $1}')"
 
 
 class Ours:
@@ -31,12 +33,13 @@ class Ours:
     def __init__(self) -> None:
         self.up = False
         self.drivers: list[Driver] = []
+        self.xos, self.lab = XOS, LAB
 
     def open(self, work: Path, sizes: Sizes) -> None:
         del work
         self.sizes = sizes
         self.up = True
-        lab("up", "--nodes", "3", "--core", str(CORE), timeout_s=UP_S)
+        progress.run([self.xos, "lab", "up", "--name", self.lab, "--nodes", "3", "--core", str(CORE)])
         self.alice = self._driver("n1", "alice")
         self.far = self._driver(TARGET, "alice")
         self.roots = [self._driver(node, None) for node in ("n1", "n2")]
@@ -44,7 +47,7 @@ class Ours:
 
     def _driver(self, node: str, user: str | None) -> Driver:
         who = ["--user", user] if user else []
-        self.drivers.append(Driver([XOS, "lab", "exec", node, "--name", LAB, *who, "--"]))
+        self.drivers.append(Driver([self.xos, "lab", "exec", node, "--name", self.lab, *who, "--"]))
         return self.drivers[-1]
 
     def entries(self) -> list[Entry]:
@@ -79,10 +82,12 @@ class Ours:
                 "ps",
                 "xos ps",
                 driver,
-                {"op": "run", "argv": ["xos", "ps", "--all"], "lines_min": size.jobs},
+                {"op": "run", "argv": ["xos", "ps"], "lines_min": size.jobs},
                 size.slow_rounds,
-                before=batch([*sub, "--", "true"], size.jobs),  # an array would be one line
+                before={**batch([*sub, "--hold", "--", "true"], size.jobs), "done": ["true"]},  # an array would be one line
+                after={"op": "text", "argv": ["sh", "-c", END_HELD]},
             ),
+            self._ended_jobs("xos ps --all"),
             Entry("cold", "xos run, after log-in", driver, self._cold(true), size.cold_rounds),
             Entry("topics", "xos topics", self.far, messages(size.messages), size.pipe_rounds, amount=size.messages),
             stream_entry("xos, durable subscription", self.far, "xos", size),
@@ -92,6 +97,11 @@ class Ours:
         rows.append(Entry("batch-array", "xos sub --count", driver, batch(array, 1), size.batch_rounds, amount=size.jobs))
         rows.append(calls_entry("xos, Grid.map", driver, "xos", size))
         return rows + pipe_entries("xos run", driver, lambda *command: [*run, *command], size)
+
+    def _ended_jobs(self, label: str) -> Entry:
+        listing = {"op": "run", "argv": ["xos", "ps", "--all"], "lines_min": self.sizes.jobs}
+        jobs = batch(["xos", "sub", "--node", TARGET, "--", "true"], self.sizes.jobs)
+        return Entry("ps-ended", label, self.alice, listing, self.sizes.slow_rounds, before=jobs)
 
     def _kill(self, run: list[str]) -> dict[str, Any]:
         start = [*run, "sh", "-c", "echo READY ${XOS_JOB:-}; exec sleep 1000"]
@@ -120,7 +130,24 @@ class Ours:
         for driver in self.drivers:
             driver.close()
         if self.up:
-            lab("down", timeout_s=60)
+            progress.run([self.xos, "lab", "down", "--name", self.lab])
+
+
+class Released(Ours):
+    """The latest release, in a lab of its own."""
+
+    name = f"XtreemOS {RELEASE}"
+
+    def open(self, work: Path, sizes: Sizes) -> None:
+        checkout = progress.run([ROOT / "tools/released.sh", RELEASE]).strip()
+        self.xos, self.lab = f"{checkout}/.venv/bin/xos", f"{LAB}-released"
+        super().open(work, sizes)
+
+    def entries(self) -> list[Entry]:
+        return [self._ended_jobs(f"release {RELEASE}")]
+
+    def daemons(self) -> list[tuple[str, Driver]]:
+        return []
 
 
 def messages(count: int) -> dict[str, Any]:
@@ -135,14 +162,6 @@ def messages(count: int) -> dict[str, Any]:
 def batch(submit: list[str], repeat: int) -> dict[str, Any]:
     """Request of a batch whose ids the submissions print."""
     return {"op": "batch", "submit": submit, "repeat": repeat, "done": ["xos", "wait"], "done_when": "exit"}
-
-
-def lab(command: str, *options: str, timeout_s: float) -> None:
-    """Run one `xos lab` command; RuntimeError with its last words if it fails."""
-    argv = [XOS, "lab", command, *options, "--name", LAB]
-    done = subprocess.run(argv, check=False, timeout=timeout_s, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"xos lab {command}: {(done.stderr or done.stdout).strip()[-400:]}")
 
 
 def users() -> dict[str, str]:

@@ -40,8 +40,7 @@ class Redis(Contender):
         for port, options in ((PORT, []), (SAFE_PORT, SAFE)):
             common = ["--bind", SERVER, "--protected-mode", "no", "--save", "", "--dir", str(work)]
             server.spawn([self.program, *common, *options], work / f"redis-{port}.log")
-            until_ready = f"for i in $(seq 100); do : > /dev/tcp/{SERVER}/{port} && exit 0; read -t 0.1 < /dev/zero; done 2>/dev/null; exit 1"
-            client.call(["bash", "-c", until_ready])
+            client.wait_can(["bash", "-c", f": > /dev/tcp/{SERVER}/{port}"])
         self.driver = Driver(client.inside([]))
 
     def entries(self) -> list[Entry]:
@@ -57,7 +56,7 @@ class Redis(Contender):
         ]
 
     def facts(self) -> list[str]:
-        version = subprocess.run([self.program, "--version"], check=True, capture_output=True, text=True, timeout=10).stdout.split()[2]
+        version = subprocess.run([self.program, "--version"], check=True, capture_output=True, text=True).stdout.split()[2]
         return [f"Redis {version.removeprefix('v=')}: no TLS, no password; stored only where the table says so"]
 
     def close(self) -> None:

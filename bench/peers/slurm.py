@@ -92,10 +92,7 @@ class Slurm:
         for node in self.nodes:
             box.call(["slurmd", "-f", str(work / "slurm.conf"), "-N", node])
         self.drivers.append(Driver(box.inside(["env", f"SLURM_CONF={work}/slurm.conf"])))
-        until_idle = (
-            'for i in $(seq 150); do [ "$(sinfo -h -o %T)" = idle ] && exit 0; read -t 0.2 < /dev/zero; done; sinfo; exit 1'
-        )
-        box.call(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-c", until_idle])
+        box.wait_can(["env", f"SLURM_CONF={work}/slurm.conf", "sh", "-c", '[ "$(sinfo -h -o %T)" = idle ]'])
 
     def start_accounting(self, box: Box) -> None:
         """Start the daemons that the controller needs besides munged. These configurations need none."""
@@ -131,8 +128,8 @@ class Slurm:
         size = self.sizes
         echo = ["srun", "-n1", "--pty", "sh", "-c", "stty raw -echo; printf READY; exec cat"]
         ready = ["srun", "-n1", "sh", "-c", "echo READY $SLURM_JOB_ID; exec sleep 1000"]
-        hold = {"op": "batch", "submit": ["sbatch", "-Q", "-H", "-o", "/dev/null", f"--array=1-{size.jobs}", str(self.work / "job.sh")], "repeat": 1,
-                "done": ["true"], "done_when": "empty"}  # fmt: skip
+        held = ["sbatch", "-Q", "-H", "-o", "/dev/null", str(self.work / "job.sh")]
+        hold = {"op": "batch", "submit": held, "repeat": size.jobs, "done": ["true"], "done_when": "empty"}
         return [
             Entry(
                 "echo",
@@ -154,7 +151,7 @@ class Slurm:
                 "ps",
                 "squeue",
                 driver,
-                {"op": "run", "argv": ["squeue", "-h", "-r"], "lines_min": size.jobs},
+                {"op": "run", "argv": ["squeue", "-h"], "lines_min": size.jobs},
                 size.slow_rounds,
                 before=hold,
                 after={"op": "text", "argv": ["scancel", "--full", "-u", "root"]},
@@ -162,7 +159,7 @@ class Slurm:
         ]
 
     def facts(self) -> list[str]:
-        version = subprocess.run(["slurmd", "-V"], check=True, capture_output=True, text=True, timeout=10).stdout.strip()
+        version = subprocess.run(["slurmd", "-V"], check=True, capture_output=True, text=True).stdout.strip()
         return [f"{version}, {self.kind}: durable job state on disk, no accounting database, no sandbox, no cgroup limits"]
 
     def configuration(self) -> dict[str, str]:

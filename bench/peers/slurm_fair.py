@@ -59,7 +59,7 @@ class FairSlurm(Slurm):
         self._add_unix_users(box)
         (work / "slurmdbd.conf").chmod(0o600)
         database = ["--no-defaults", f"--datadir={work}/database", "--user=root"]
-        box.call(["mariadb-install-db", *database, "--auth-root-authentication-method=normal"], timeout_s=180)
+        box.call(["mariadb-install-db", *database, "--auth-root-authentication-method=normal"])
         box.spawn(["mariadbd", *database, "--socket=/run/mariadb.sock", "--bind-address=127.0.0.1"], work / "mariadb.log")
         self._repeat(box, "mariadb --no-defaults --host=127.0.0.1 --user=root --execute='select 1'")
         box.call(["env", f"SLURM_CONF={work}/slurm.conf", "slurmdbd"])
@@ -80,8 +80,7 @@ class FairSlurm(Slurm):
 
     def _repeat(self, box: Box, command: str) -> None:
         """Repeat a command until its server has started."""
-        script = f"for i in $(seq 300); do {command} 2>/dev/null && exit 0; sleep 0.3; done; {command}"
-        box.call(["env", f"SLURM_CONF={self.work}/slurm.conf", "sh", "-c", script], timeout_s=180)
+        box.wait_can(["env", f"SLURM_CONF={self.work}/slurm.conf", "sh", "-c", command])
 
     def as_user(self, user: str) -> list[str]:
         """Return the prefix of a command that runs as a user, in the user's home."""

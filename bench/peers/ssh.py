@@ -72,8 +72,7 @@ class Ssh:
         self.server.spawn([sshd, "-D", "-e", "-f", str(work / "sshd_config")], work / "sshd.log")
         self._driver(self.server)
         self.driver = self._driver(self.client)
-        until_ready = 'for i in $(seq 100); do ssh -F "$0" -n fresh true && exit 0; read -t 0.1 < /dev/zero; done; exit 1'
-        self.client.call(["bash", "-c", until_ready, str(work / "ssh_config")])
+        self.client.wait_can([*self._ssh("fresh", "-n"), "true"])
         self.client.call([*self._ssh("mux"), "-fNM"])
 
     def _box(self, name: str) -> Box:
@@ -97,7 +96,7 @@ class Ssh:
     def _write_keys(self) -> None:
         work = self.work
         for name in ("host_key", "user_key"):
-            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", work / name], check=True, timeout=30)
+            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", work / name], check=True)
         host = (work / "host_key.pub").read_text(encoding="utf-8")
         (work / "known_hosts").write_text(f"[{SERVER}]:{PORT} {host}", encoding="utf-8")
         values = {"work": work, "port": PORT, "address": SERVER}
@@ -134,7 +133,7 @@ class Ssh:
         return rows
 
     def facts(self) -> list[str]:
-        version = subprocess.run(["ssh", "-V"], check=True, capture_output=True, text=True, timeout=10).stderr.strip()
+        version = subprocess.run(["ssh", "-V"], check=True, capture_output=True, text=True).stderr.strip()
         return [
             f"{version}; Debian's default ciphers unless said; no sandbox, no job record; client and server in two network namespaces"
         ]
@@ -156,12 +155,9 @@ class Ssh:
 def pipe_entries(label: str, driver: Driver, command: Callable[..., list[str]], size: Sizes) -> list[Entry]:
     """The three throughput rows; `command(*argv)` gives the local command that runs argv on the far side."""
     many = size.pipe_bytes
-    wait = {"timeout_s": 60.0 + size.pipe_bytes / 10e6}
     asks = {
         "pipe-in": {"argv": command("sh", "-c", "exec cat >/dev/null"), "send_bytes": many, "want_bytes": 0},
         "pipe-out": {"argv": command("head", "-c", str(many), "/dev/zero"), "send_bytes": 0, "want_bytes": many},
         "pipe-through": {"argv": command("cat"), "send_bytes": many, "want_bytes": many},
     }
-    return [
-        Entry(group, label, driver, {"op": "pipe", **ask, **wait}, size.pipe_rounds, amount=many) for group, ask in asks.items()
-    ]
+    return [Entry(group, label, driver, {"op": "pipe", **ask}, size.pipe_rounds, amount=many) for group, ask in asks.items()]

@@ -16,7 +16,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,12 +42,14 @@ class Case:
             and `<NAME>` for the name.
         minutes: the time limit.
         short_minutes: the time limit at short size, if that is another one.
+        has_worked: asked at the time limit, whether there was progress since the previous call. If so, the time begins anew.
     """
 
     name: str
     command: str
     minutes: float
     short_minutes: float | None = None
+    has_worked: Callable[[], bool] = lambda: False
 
     def line(self, *, short: bool) -> str:
         """Return the command at one of the two sizes."""
@@ -199,9 +201,7 @@ class Runner:
                 start_new_session=True,
             )
         self._record(Outcome(case.name, "INTERRUPTED"), process.pid)  # this stays if the runner is killed
-        deadline_s = began_s + case.limit_s(short=self._progress.short)
-        while (exit_code := process.poll()) is None and not self.signals and time.monotonic() < deadline_s:
-            time.sleep(POLL_S)
+        exit_code = self._wait(process, case)
         if exit_code is None:
             result, detail = "INTERRUPTED" if self.signals else "TIMED OUT", ""
         else:
@@ -210,6 +210,18 @@ class Runner:
             detail = "; ".join(filter(None, [detail, CUT_SHORT]))
         process.poll()
         return Outcome(case.name, result, time.monotonic() - began_s, detail)
+
+    def _wait(self, process: subprocess.Popen[bytes], case: Case) -> int | None:
+        """Return a case's exit code, or None after a signal or at its time limit."""
+        limit_s = case.limit_s(short=self._progress.short)
+        deadline_s = time.monotonic() + limit_s
+        while (exit_code := process.poll()) is None and not self.signals:
+            if time.monotonic() >= deadline_s:
+                if not case.has_worked():
+                    break
+                deadline_s = time.monotonic() + limit_s
+            time.sleep(POLL_S)
+        return exit_code
 
     def _end(self, group: int) -> bool:
         """End what is left of a process group; tell whether SIGINT was enough.

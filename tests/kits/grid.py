@@ -195,8 +195,12 @@ class HomeFile:
 class Grid:
     """The lab, as root of the host sees it."""
 
-    def __init__(self, name: str, software: Path = ROOT) -> None:
-        """`software`: the checkout whose `xos` is typed, on whatever node; the nodes run what they were started with."""
+    def __init__(self, name: str, software: Path = ROOT, *, is_patient: bool = False) -> None:
+        """`software`: the checkout whose `xos` is typed, on whatever node; the nodes run what they were started with.
+
+        `is_patient`: commands get a day. This is for benchmarks, whose runner notices a stall.
+        """
+        self._timeout_s_min = 86400.0 if is_patient else 0.0
         self.name = name
         self.python = str(software / ".venv/bin/python")
         self.env = {**os.environ, "PYTHONPATH": str(software / "src")}
@@ -209,6 +213,7 @@ class Grid:
             except OSError as error:
                 print(f"The logs of {self.name} could not be kept: {error}")
         argv = [self.python, "-m", "xtreemos.cli", "lab", *words, "--name", self.name]
+        timeout_s = max(timeout_s, self._timeout_s_min)
         done = subprocess.run(argv, env=self.env, capture_output=True, text=True, check=False, timeout=timeout_s)
         assert done.returncode == 0, done
         return done.stdout
@@ -232,7 +237,7 @@ class Grid:
     ) -> subprocess.CompletedProcess[bytes]:
         """Run a bash script in a node without a terminal; streams are bytes, standard error is without NOTEs."""
         words = self.inside(node, "bash", "-c", f"shopt -s expand_aliases\nalias r='xos run --node n2'\n{script}", user=user)
-        done = entry.run(words, env=self.env, stdin=stdin, timeout_s=timeout_s)
+        done = entry.run(words, env=self.env, stdin=stdin, timeout_s=max(timeout_s, self._timeout_s_min))
         done.stderr = NOTE.sub(b"", done.stderr)
         return done
 
@@ -297,12 +302,12 @@ class Grid:
 
 
 @contextlib.contextmanager
-def own_lab(name: str, *options: str, timeout_s: float = 120.0) -> Iterator[Grid]:
+def own_lab(name: str, *options: str, timeout_s: float = 120.0, is_patient: bool = False) -> Iterator[Grid]:
     """A lab that is started with these options and taken down again; with XOS_T5_LAB=NAME that one, which is up and stays so."""
     if kept := os.environ.get("XOS_T5_LAB"):
-        yield Grid(kept)
+        yield Grid(kept, is_patient=is_patient)
         return
-    grid = Grid(name)
+    grid = Grid(name, is_patient=is_patient)
     try:
         grid.lab("up", *options, timeout_s=timeout_s)
         yield grid

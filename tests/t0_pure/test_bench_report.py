@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import itertools
 import json
 import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,11 +18,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from instruments.soak.runner import Outcome, Progress
+from instruments.soak.runner import Case, Outcome, Progress, Runner
 
 ROOT = Path(__file__).resolve().parents[2]
 BENCH = str(ROOT / "bench")
-MODULES = ("figures", "report", "results", "stats", "suite")
+MODULES = ("figures", "progress", "report", "results", "stats", "suite")
 NAMES = ("starts", "files")
 README = "Before. A start takes <!-- figures: start -->long<!-- end -->. After.\n"
 
@@ -82,6 +84,48 @@ def test_a_template_selects_orders_and_names_rows_and_columns(bench, made):
     assert table.split()[:6] == ["|", "measurement", "|", "disk", "|", "volume"]
     assert cells(table) == [["install", "3.00 s (3.00 to 3.00)", "6.00 s (6.00 to 6.00)"]]
     assert table.endswith("of 3 rounds.")
+
+
+def test_the_fastest_peer_is_named_whether_or_not_it_beats_us(bench, made):
+    results = made.run["starts"]
+    results.add("starts", "true", "crun", "s", 0.005)
+    for contender, rate in (("xos sub", 900), ("Slurm", 17), ("HyperQueue", 800)):
+        results.add("starts", "array", contender, "jobs/s", rate)
+    figures = bench.figures.Figures(made.run)
+    assert figures.fastest("starts", "true") == "crun: 5.00 ms"
+    assert figures.fastest("starts", "true", {"ssh": "OpenSSH"}, without=["crun"]) == "OpenSSH: 34.0 ms"
+    assert figures.fastest("starts", "array") == "HyperQueue: 800 jobs/s"
+    with pytest.raises(bench.figures.Refused, match="no peer"):
+        figures.fastest("starts", "true", without=["crun", "ssh"])
+
+
+def test_a_step_may_take_many_periods_while_the_machine_works(bench, monkeypatch):
+    monkeypatch.setattr(bench.progress, "busy_s", time.monotonic)
+    assert bench.progress.run(["sh", "-c", "echo one; sleep 0.2; echo two"], idle_s=0.02) == "one\ntwo\n"
+    bench.progress.until("the third look", iter([False, False, True]).__next__, idle_s=0.02)
+    with subprocess.Popen(["sleep", "0.2"], stdout=subprocess.PIPE) as child:
+        bench.progress.wait_readable("its end", child.stdout, idle_s=0.02)
+    assert {case.has_worked for case in bench.suite.CASES} == {bench.suite.ACTIVITY.has_worked}
+
+
+def test_a_step_is_given_up_on_an_idle_machine(bench, monkeypatch):
+    monkeypatch.setattr(bench.progress, "busy_s", lambda: 0.0)
+    with pytest.raises(bench.progress.Stalled, match="sleep 1000"):
+        bench.progress.run(["sleep", "1000"], idle_s=0.02)
+    with pytest.raises(bench.progress.Stalled, match="a server"):
+        bench.progress.until("a server", lambda: False, idle_s=0.02)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child, pytest.raises(bench.progress.Stalled):
+        bench.progress.wait_readable("an answer", child.stdout, idle_s=0.02)
+
+
+def test_the_runner_lets_a_case_outlast_its_limit_while_it_works(tmp_path):
+    def case(name, seconds, answers):
+        return Case(name, f"sleep {seconds}", 0.001, has_worked=answers.__next__)
+
+    progress = Progress(False, {})
+    cases = [case("slow", 0.5, itertools.repeat(True)), case("stalled", 1000, iter([True, True, False]))]
+    Runner(tmp_path, progress, grace_s=30).run(cases)
+    assert [outcome.result for outcome in progress.outcomes.values()] == ["passed", "TIMED OUT"]
 
 
 def test_a_run_is_published_and_the_kept_results_give_the_same_pages(made):
