@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from xtreemos.errors import UsageError
 
@@ -237,7 +237,19 @@ def task_id(array: str, index: int) -> str:
 
 def task_index(job: str) -> int:
     """Return the number that the last 15 bits of a job id are: of a task, its place in the array."""
-    return sum(_BASE32.index(letter) << shift for letter, shift in zip(job[-3:], (10, 5, 0), strict=True))
+    return _BASE32.index(job[-3]) << 10 | _BASE32.index(job[-2]) << 5 | _BASE32.index(job[-1])
+
+
+def without_tasks(jobs: Iterable[str], tasks: Mapping[str, bytes]) -> list[str]:
+    """Return the ids that are not among `tasks`, which has a bitmap for each array: bit N, little-endian, stands for task N."""
+    masks, digit = {array: int.from_bytes(bitmap, "little") for array, bitmap in tasks.items()}, _BASE32.find
+    return [
+        job
+        for job in jobs
+        if not (mask := masks.get(job[:-3]))
+        or (index := digit(job[-3]) << 10 | digit(job[-2]) << 5 | digit(job[-1])) < 0
+        or not mask >> index & 1
+    ]
 
 
 def job_number(job: str) -> int:

@@ -1,5 +1,7 @@
 """The machine of the job manager on a bench: with the log that its driver would write, and a clock."""
 
+import msgspec
+
 from xtreemos import names
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.manager import model
@@ -108,6 +110,8 @@ def orders_of(sent):
 
 def answer_of(sent):
     (answer,) = [effect.message for effect in sent if isinstance(effect, AnswerUser)]
+    if isinstance((answer.result or {}).get("jobs"), msgspec.Raw):  # a brief listing is encoded already
+        return model.decode(model.encode(answer), model.QueryReply)
     return answer
 
 

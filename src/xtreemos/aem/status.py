@@ -19,6 +19,7 @@ from xtreemos.aem.jobspec import Ancestor, parents_in
 from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY, REASON_TIME
+from xtreemos.names import ARRAY_TASKS_MAX
 
 EDITS_LISTED = "edits_listed"
 """In an exit record: the log of the job's copied folder lists all files that the job has written."""
@@ -120,6 +121,29 @@ class JobLimits(msgspec.Struct, frozen=True, gc=False):
     nodes: _Count = 1
 
 
+TaskBitmap = Annotated[bytes, msgspec.Meta(max_length=(ARRAY_TASKS_MAX + 7) // 8)]
+"""Some tasks of one array, as `names.without_tasks` reads them."""
+MOMENT_MAX: Final = 1e11
+_Moment = Annotated[float, msgspec.Meta(ge=0, le=MOMENT_MAX)]
+
+
+class Fold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The sums over tasks of one submission that have all succeeded, have all failed, or all wait for their first attempt."""
+
+    count: Annotated[int, msgspec.Meta(ge=1, le=ARRAY_TASKS_MAX)]
+    ended: TaskBitmap = b""
+    nodes: tuple[str, ...] = ()
+    cpu_s: _Amount = 0.0
+    memory_bytes: int = 0
+    """The most that one task had."""
+    started_at: _Moment | None = None
+    """The earliest start."""
+    ended_at: _Moment = 0.0
+    """The latest end that a node saw."""
+    last_at: _Moment = 0.0
+    """The greatest `JobStatus.last_at`."""
+
+
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The state of one job, or of one task of an array. Times are seconds since 1970."""
 
@@ -207,6 +231,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """Whether its node has shown no proof, although the VO requires one."""
     is_open: bool = False
     """Whether the interactive session that has asked may see it (`interactive.is_open`). It is never `reported`."""
+    fold: Fold | None = None
+    """In a folded listing: the tasks for which this one stands. It is the first of them in the listing's order. Never `reported`."""
     reported: tuple[str, ...] = ()
     """The names of the fields that are known, in the order of `to_wire`."""
     newer: dict[str, Any] = {}
@@ -225,6 +251,25 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     def from_manager(cls, view: Mapping[str, Any], reported: tuple[str, ...] = OF_MANAGER) -> JobStatus:
         """Decode the manager's view of a detached job (`Listings.view`). A job that ended without a program gets an exit record."""
         state, record = view.get("state", "queued"), view.get("exit") or None
+        if record and view.keys() == _OF_PLAIN_END:
+            cpu_s, memory_bytes = usage_of(record)
+            return cls(
+                job=view["job"],
+                user=view["user"],
+                node=view["node"],
+                state=state,
+                command=view["name"],
+                submitted_at=view["submitted_at"],
+                started_at=view["started_at"] or record.get("started_at"),
+                detached=True,
+                exit=record,
+                outcome=view["outcome"],
+                cpu_s=cpu_s,
+                memory_bytes=memory_bytes,
+                seq=view["seq"],
+                first_seq=view["seq"],
+                reported=reported,
+            )
         if record is None and state == "ended":
             record = {"code": None, "signal": None, "reason": view.get("reason") or view.get("outcome")}
         cpu_s, memory_bytes = usage_of(record) if record else (0.0, 0)
@@ -268,6 +313,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
             first_seq=view.get("first_seq") or view.get("seq", 0),
             parts=view.get("parts", 0),
             is_open=view.get("is_open") is True,
+            fold=msgspec.convert(view["fold"], Fold) if "fold" in view else None,
             expected_start_at=view.get("expected_start_at"),
             reported=(*reported, "expected_start_at") if "expected_start_at" in view else reported,
         )
@@ -368,6 +414,11 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         return (self.exit or {}).get("ended_at")
 
     @property
+    def last_at(self) -> float:
+        """The time of its end, or else of its start, or else of its submission."""
+        return self.ended_at or self.started_at or self.submitted_at or 0.0
+
+    @property
     def shell_code(self) -> int:
         """The exit status that a shell would show for the ended job."""
         if self.code is not None:
@@ -406,7 +457,9 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         return next((one.job for one in reversed(line) if one.job in living and (one.adopts or one is line[-1])), None)
 
 
-_FIELDS: Final = frozenset(JobStatus.__struct_fields__) - {"reported", "newer"}
+_FIELDS: Final = frozenset(JobStatus.__struct_fields__) - {"reported", "newer", "fold"}
+_OF_PLAIN_END: Final = frozenset({"job", "user", "name", "state", "node", "submitted_at", "started_at", "outcome", "exit", "seq"})
+"""The keys of most views in a folded listing. They are decoded in a third of the time."""
 _NESTED: Final = ("before", "ancestors", "step", "limits")
 
 

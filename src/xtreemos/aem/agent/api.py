@@ -322,6 +322,7 @@ class JobsApi:
         all_users: bool = False,
         movability: bool = False,
         label: str | None = None,
+        fold: bool = False,
         attendance: Attendance | None = None,
     ) -> Sequence[JobStatus]:
         """Return the live jobs and the ended detached jobs that the manager still knows, in the order of their start.
@@ -332,11 +333,14 @@ class JobsApi:
             all_users: list the jobs of all users, if the session is an administrator's.
             movability: fill in `movable` and `stays`, which costs the nodes a look at each job.
             label: list only the jobs with this label, and their descendants.
+            fold: the caller prints a table with one row for each array. A task may then stand for others (`JobStatus.fold`), and an
+                ended job may lack the fields that no table shows.
             attendance: collects which nodes have answered, for `absent`.
         """
         all_users = all_users and self._is_admin()
+        fold = fold and label is None  # descendants are found by the ids of all tasks
         found = await self._finder.statuses(
-            all_users=all_users, ended_since=ended_since, live=live, movability=movability, attendance=attendance
+            all_users=all_users, ended_since=ended_since, live=live, movability=movability, fold=fold, attendance=attendance
         )
         return found if label is None else finding.subtrees(found, (one.job for one in found if one.label == label))
 

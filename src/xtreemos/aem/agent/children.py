@@ -341,10 +341,12 @@ class _Finder(JobFinder):
         ended_since: float | None = None,
         live: bool = False,
         movability: bool = False,
+        fold: bool = False,
         attendance: Attendance | None = None,
     ) -> list[JobStatus]:
         del all_users, live  # no job is an administrator, and an ended job may have live descendants
-        found = await super().statuses(jobs=jobs, ended_since=ended_since, movability=movability, attendance=attendance)
+        # A fold has tasks of one submission, which have the same ancestors, notes and confinement: all are seen, or none.
+        found = await super().statuses(jobs=jobs, ended_since=ended_since, movability=movability, fold=fold, attendance=attendance)
         seen, own = self._kin.among(found), self._kin.parent.spec
         if attendance is not None:
             ids = {one.job for one in seen}

@@ -186,23 +186,34 @@ class JobsClient:
                 return seq
 
     async def list_jobs(
-        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None, live: bool = False, number: int = 0
+        self,
+        *,
+        everybody: bool = False,
+        ended: bool = False,
+        array: str = "",
+        since_at: float | None = None,
+        live: bool = False,
+        number: int = 0,
+        fold: bool = False,
     ) -> list[dict[str, Any]]:
         """Return brief views (see Listings.view) of one's own jobs, oldest first; `everybody` works for administrators of the VO; with `array` of its tasks.
 
         `ended` adds the jobs that ended within a day or since `since_at`, and all other tasks of their arrays. With `live`, it adds
         only the tasks of arrays that have not ended; a manager of release 0.3 ignores that. A short `number` selects the jobs that it names.
+        `fold` asks for a folded listing (see `listings`); a manager before release 0.5 ignores that.
         """
         jobs: list[dict[str, Any]] = []
-        more = True
-        while more:
-            behind = {"after": jobs[-1]["seq"], "after_job": jobs[-1]["job"]} if jobs else {}
-            asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "live": live, "brief": True}
+        page: dict[str, Any] = {"more": True}
+        while page["more"]:
+            behind = {"after": jobs[-1]["seq"]} if jobs else {}
+            if jobs and not page.get("is_whole"):
+                behind["after_job"] = jobs[-1]["job"]
+            asked = {"all": everybody, "ended": ended, "array": array, "since_at": since_at, "live": live, "brief": True, "fold": fold}
             page = await self._ask("list", asked | behind | ({"number": number} if number else {}))
             jobs += page["jobs"]
-            more = page["more"]
-        jobs = [job for job in jobs if not number or has_number(job["job"], numbers_in(job.get("notes") or {}), number)]
-        return [job for job in jobs if not array or array_of(job["job"]) == array]  # an older manager lists all
+        if number:  # an older manager lists all
+            jobs = [job for job in jobs if has_number(job["job"], numbers_in(job.get("notes") or {}), number)]
+        return [job for job in jobs if array_of(job["job"]) == array] if array else jobs
 
     async def status(self, jobs: Iterable[str]) -> list[dict[str, Any]]:
         """Return the views of named jobs; JobUnknown (as RemoteError) if one is not known or not yours."""

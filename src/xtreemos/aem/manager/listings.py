@@ -1,11 +1,19 @@
-"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes nothing."""
+"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes no job.
+
+A *folded* listing serves the tables that show an array as one row. Of each submission it has one view for the tasks that have succeeded,
+one for those that have failed, and one for those that have never been placed, each with a `status.Fold`. Only nodes know what the other
+tasks use, so these are listed singly. An ended task is added to its sums once, by the first listing that meets it.
+"""
 
 from __future__ import annotations
 
+import bisect
+import functools
 import itertools
+import math
 import operator
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +31,7 @@ from xtreemos.aem.manager.signed import digest_of
 from xtreemos.aem.manager.sites.desk import Desk
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.recovery.timeouts import SAFE_S
+from xtreemos.aem.status import MOMENT_MAX, Fold, is_success, usage_of
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
 from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, has_number, numbers_in, task_index
@@ -33,6 +42,11 @@ _RARE: Final = (
 )  # fmt: skip
 """The fields of a row that a brief view leaves out while they are empty."""
 _rare_of: Final = operator.attrgetter(*_RARE)
+_NOT_RARE: Final = _rare_of(model.Row(job="", user="", seq=0, name=""))
+_submission_of: Final = operator.attrgetter("row.seq", "row.user")
+"""The jobs of one submission are neighbours in the manager's table."""
+_ENDED: Final = State.ENDED  # an enumeration's attributes are slow
+View = dict[str, Any]
 
 
 def number_of(params: Mapping[str, Any], name: str, default: float) -> float:
@@ -48,6 +62,95 @@ def marked(view: dict[str, Any], job: Job, event: Asked) -> dict[str, Any]:
     if event.signer is not None and interactive.is_open(job.confinement or job.row.confinement, event.signer):
         view["is_open"] = True
     return view
+
+
+def _is_live(job: Job) -> bool:
+    return job.row.state is not _ENDED
+
+
+def _moment(at: float | None) -> float:
+    """Return a time that a node or a user has stated, or 0 if a `Fold` cannot have it."""
+    return at if at and 0 < at <= MOMENT_MAX else 0.0
+
+
+@dataclass(slots=True)
+class _Sums:
+    """A `Fold` of ended tasks that can grow. `first` comes first in a listing, where `order` is its place."""
+
+    first: Job
+    order: tuple[float, str] = (math.inf, "")
+    mask: int = 0
+    nodes: set[str] = field(default_factory=set)
+    cpu_s: float = 0.0
+    memory_bytes: int = 0
+    started_at: float | None = None
+    ended_at: float = 0.0
+    last_at: float = 0.0
+
+    def add(self, job: Job) -> None:
+        row, record = job.row, job.row.exit or {}
+        started_at, ended_at = _moment(job.started_at) or record.get("started_at"), record.get("ended_at") or 0.0
+        if (order := (started_at or _moment(row.submitted_at), row.job)) < self.order:
+            self.first, self.order = job, order
+        if started_at:
+            self.started_at = min(self.started_at or started_at, started_at)
+        cpu_s, memory_bytes = usage_of(record)
+        self.mask |= 1 << task_index(row.job)
+        self.nodes.add(row.node)
+        self.cpu_s, self.memory_bytes = self.cpu_s + cpu_s, max(self.memory_bytes, memory_bytes)
+        self.ended_at, self.last_at = max(self.ended_at, ended_at), max(self.last_at, ended_at or order[0])
+
+    def fold(self) -> Fold:
+        ended, nodes = self.mask.to_bytes((self.mask.bit_length() + 7) // 8, "little"), tuple(sorted(self.nodes - {""}))
+        return Fold(self.mask.bit_count(), ended, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at)
+
+
+class _Tasks:
+    """The tasks of one submission. It is valid for as long as none of them is forgotten or revived, and no ended row changes."""
+
+    def __init__(self, jobs: list[Job]) -> None:
+        self.jobs = self._live = jobs
+        self._sums: dict[object, _Sums] = {}
+        """By result, and by what decides whether a confined caller sees a task. A rejected one lacks its ancestors."""
+        self._latest: dict[object, tuple[float, Job]] = {}
+        """For each time that `Listings._is_recent` may go by, the ended task that is latest by it."""
+
+    def _update(self) -> None:
+        if not (ended := [job for job in self._live if job.row.state is _ENDED]):
+            return
+        self._live = [job for job in self._live if job.row.state is not _ENDED]
+        for job in ended:
+            record = job.row.exit or {}
+            kind = is_success(record), not job.row.ancestors, (job.confinement or job.row.confinement) is None
+            (self._sums.get(kind) or self._sums.setdefault(kind, _Sums(job))).add(job)
+            ended_at = record.get("ended_at")
+            for key, at in (("seen", job.ended_s), ((job.ended_s is None, type(ended_at)), ended_at or 0.0)):
+                if at is not None and at >= self._latest.get(key, (at,))[0]:
+                    self._latest[key] = at, job
+
+    def latest(self) -> list[Job]:
+        """Return a few tasks, among which is a live one if any lives, and a recent one if any is recent."""
+        self._update()
+        return self._live[:1] or [job for _at, job in self._latest.values()]
+
+    def folded(self) -> list[tuple[Job, Fold | None]]:
+        """Return the tasks that a folded listing has."""
+        self._update()
+        queued = State.QUEUED
+        unplaced = {job.row.job: job for job in self._live if job.row.state is queued and not job.row.attempt}
+        listed: list[tuple[Job, Fold | None]] = [(job, None) for job in self._live if job.row.job not in unplaced]
+        listed += [(sums.first, sums.fold()) for sums in self._sums.values()]
+        return [*listed, (unplaced[min(unplaced)], Fold(len(unplaced)))] if unplaced else listed
+
+
+def _fitting(chunks: list[list[View]], limit: float) -> tuple[bytes, int]:
+    """Return the encoded views of as many whole chunks as one answer takes, and the number of these chunks."""
+    count = bisect.bisect_right(list(itertools.accumulate(map(len, chunks))), limit)
+    while True:
+        views = list(itertools.chain.from_iterable(chunks[:count]))
+        if len(encoded := msgspec.msgpack.encode(views)) <= model.MESSAGE_BYTES_MAX or len(views) == 1:
+            return encoded, count
+        count = count * model.MESSAGE_BYTES_MAX // len(encoded) or int(count > 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,55 +183,119 @@ class Listings:
         self._amending, self._access, self._sites = sources.amending, sources.access, sources.sites
         self._is_away, self._patience_s = sources.is_away, sources.patience_s
         self._now_s, self._now_at, self._since_s = sources.now_s, sources.now_at, since_s
+        self._arrays: dict[str, dict[str, _Tasks]] = {}
+        """By array, and by the first job of each of its submissions."""
+
+    def forget(self, job: str) -> None:
+        """Drop the sums that include an ended job, whose row changes or goes."""
+        self._arrays.pop(array_of(job), None)
 
     def page(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
-        """Answer the question `list`."""
-        everybody = event.admin and bool(params.get("all"))
-        after, limit = number_of(params, "after", 0), min(number_of(params, "limit", model.LIST_ROWS_MAX), model.LIST_ROWS_MAX)
-        behind = params.get("after_job")  # tasks of one array came in one submission: go on behind this one
+        """Answer the question `list`. A page has a folded submission as a whole, because its tasks may change before the next page."""
+        limit = min(number_of(params, "limit", model.LIST_ROWS_MAX), model.LIST_ROWS_MAX)
+        chunks, count = [], 0
+        for chunk in self._chunks(event, params):
+            chunks.append(chunk)
+            if (count := count + len(chunk)) > limit:
+                break
+        encoded, taken = _fitting(chunks, limit)
+        if chunks and not taken and params.get("fold"):  # too many of its tasks run
+            return self.page(event, params | {"fold": False})
+        views = msgspec.Raw(encoded) if params.get("brief") else list(itertools.chain.from_iterable(chunks[:taken]))
+        last = chunks[taken - 1] if taken else [{}]
+        is_whole = len(last) > 1 or "fold" in last[0]  # the next page begins with another submission
+        return {"jobs": views, "more": taken < len(chunks)} | ({"is_whole": True} if is_whole else {})
+
+    def _chunks(self, event: Asked, params: dict[str, Any]) -> Iterator[list[View]]:
+        """Yield the views that the question `list` asks for: those of a folded submission together, and all others singly."""
+        user = None if event.admin and params.get("all") else event.user
+        after, behind = number_of(params, "after", 0), params.get("after_job")  # within one submission, go on behind this task
         index = task_index(check_job(str(behind))) if behind else ARRAY_TASKS_MAX
         array, number = params.get("array"), int(min(number_of(params, "number", 0), 1 << 31))
-        views: list[dict[str, Any]] = []
-        room = model.MESSAGE_BYTES_MAX
-        since_at, only_live = params.get("since_at"), params.get("live")
+        since_at, only_live, with_ended = params.get("since_at"), params.get("live"), params.get("ended")
+        folds = bool(params.get("fold") and with_ended and not (array or number))
+        view_of = self._table_view if folds else self._brief_view if params.get("brief") else self.view
 
-        def is_wanted(job: Job) -> bool:
-            return job.row.state is not State.ENDED if only_live else self._is_recent(job, since_at)
-
-        wanted: set[str] | None = None  # the arrays with a wanted task: a pass over all jobs, which most pages do not need
-        view_of = self._brief_view if params.get("brief") else self.view
-        for job in self._jobs.values():
-            row = job.row
+        is_wanted = _is_live if only_live else functools.partial(self._is_recent, since_at, self._now_s())
+        wanted: set[str] | None = None  # the arrays with a wanted task: a second pass, which most pages do not need
+        for first, tasks in self._submissions(user, after):
+            row = first.row
             if array and array_of(row.job) != array:
                 continue
-            if row.seq < after or (row.seq == after and task_index(row.job) <= index):
-                continue
-            if not (everybody or row.user == event.user) or row.guest is not None:
-                continue
-            if number and not (row.notes and has_number(row.job, numbers_in(row.notes), number)):
-                continue
-            if row.state is State.ENDED and not params.get("ended"):
-                continue
-            if not (array or number or is_wanted(job)):
-                if wanted is None:
-                    wanted = {array_of(name) for name, one in self._jobs.items() if is_wanted(one)}
-                if array_of(row.job) not in wanted:
+            if with_ended and not (array or number or (any(map(is_wanted, tasks.latest())) if tasks else is_wanted(first))):
+                wanted = self._arrays_with(is_wanted, user) if wanted is None else wanted
+                if not wanted or array_of(row.job) not in wanted:
                     continue
-            room -= len(msgspec.msgpack.encode(view := marked(view_of(job), job, event)))
-            if len(views) >= limit or (views and room < 0):
-                return {"jobs": views, "more": True}
-            views.append(view)
-        return {"jobs": views, "more": False}
+            if folds and tasks and row.seq > after:
+                yield self._folded(tasks, event)
+                continue
+            for job in tasks.jobs if tasks else (first,):
+                row = job.row
+                if (row.seq == after and task_index(row.job) <= index) or (row.state is _ENDED and not with_ended):
+                    continue
+                if not number or (row.notes and has_number(row.job, numbers_in(row.notes), number)):
+                    yield [view_of(job) if event.signer is None else marked(view_of(job), job, event)]
 
-    def _is_recent(self, job: Job, since_at: object) -> bool:
+    def _submissions(self, user: str | None, from_seq: float) -> Iterator[tuple[Job, _Tasks | None]]:
+        """Yield the first job of each submission of a user, or of everybody, and its tasks if it has several."""
+        for (seq, whose), group in itertools.groupby(self._jobs.values(), _submission_of):
+            if seq < from_seq or user not in (None, whose):
+                continue
+            first = next(group)
+            if (second := next(group, None)) is None:
+                if first.row.guest is None:
+                    yield first, None
+                continue
+            array = array_of(first.row.job)
+            if (tasks := self._arrays.get(array, {}).get(first.row.job)) is None:
+                jobs = [first, second, *group]
+                if any(job.row.guest is not None or job.row.parts or not job.row.job.startswith(array) for job in jobs):
+                    yield from ((job, None) for job in jobs if job.row.guest is None)
+                    continue
+                tasks = self._arrays.setdefault(array, {})[first.row.job] = _Tasks(jobs)
+            yield first, tasks
+
+    def _arrays_with(self, is_wanted: Callable[[Job], bool], user: str | None) -> set[str]:
+        return {
+            array_of(first.row.job)
+            for first, tasks in self._submissions(user, 0)
+            if (any(map(is_wanted, tasks.latest())) if tasks else is_wanted(first))
+        }
+
+    def _folded(self, tasks: _Tasks, event: Asked) -> list[View]:
+        views = []
+        for job, fold in tasks.folded():
+            view = marked(self._table_view(job), job, event)
+            views.append(view if fold is None else view | {"fold": msgspec.structs.astuple(fold)})
+        return views
+
+    def _table_view(self, job: Job) -> View:
+        """Return a brief view. That of a job which has just run to its end lacks what no table shows."""
+        row = job.row
+        if row.state is not _ENDED or not row.exit or _rare_of(row) != _NOT_RARE:
+            return self._brief_view(job)
+        return {
+            "job": row.job,
+            "user": row.user,
+            "name": row.name,
+            "state": "ended",
+            "node": row.node,
+            "submitted_at": row.submitted_at,
+            "started_at": job.started_at,
+            "outcome": row.outcome,
+            "exit": row.exit,
+            "seq": row.seq,
+        }
+
+    def _is_recent(self, since_at: object, now_s: float, job: Job) -> bool:
         """Tell whether a job belongs in a listing: it lives, or has ended within LISTED_S or since `since_at`."""
         row = job.row
-        if row.state is not State.ENDED or (job.ended_s is not None and self._now_s() - job.ended_s <= model.LISTED_S):
+        if row.state is not _ENDED or (job.ended_s is not None and now_s - job.ended_s <= model.LISTED_S):
             return True
         ended_at = (row.exit or {}).get("ended_at")
         if isinstance(since_at, int | float) and (isinstance(ended_at, float) or row.submitted_at >= since_at):
             return (ended_at if isinstance(ended_at, float) else row.submitted_at) >= since_at
-        return job.ended_s is None and self._now_s() - self._since_s <= model.LISTED_S  # nobody knows when it ended
+        return job.ended_s is None and now_s - self._since_s <= model.LISTED_S  # nobody knows when it ended
 
     def silent(self, jobs: list[Job]) -> list[dict[str, Any]]:
         """Say which nodes of `jobs` count as lost, for who waits: with the first job there that will be lost, and how many there are."""

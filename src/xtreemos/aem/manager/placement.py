@@ -207,6 +207,8 @@ class Job:
     @property
     def limits(self) -> dict[str, float]:
         """The fields of `JobLimits` that it has."""
+        if self.course is None and self.request.wall_s is None and self.request.resources == ONE_SLOT:
+            return {}
         each, nodes = self.part.resources, self.parts and self.parts.count
         named = {
             "wall_s": self.request.wall_s,

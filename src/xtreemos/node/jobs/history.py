@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from xtreemos.aem.manager.model import Cause
-from xtreemos.aem.status import OF_NODE, JobStatus, usage_of
+from xtreemos.aem.status import OF_NODE, JobStatus, TaskBitmap, usage_of
 from xtreemos.foundation.jobd.reasons import REASON_SITE
 from xtreemos.node.jobs.detached.nodestore import Attempt
 
@@ -19,9 +19,10 @@ PROOFS_BYTES_MAX = 1 << 20
 
 
 class Known(msgspec.Struct):
-    """The parameter of `job.list` with the jobs whose ends the caller has from the manager."""
+    """The parameters of `job.list` with the jobs whose ends the caller has from the manager: by id, and by array."""
 
     known: frozenset[str] = frozenset()
+    known_tasks: dict[str, TaskBitmap] = {}
 
 
 class Proving(msgspec.Struct):

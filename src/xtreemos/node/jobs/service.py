@@ -226,10 +226,10 @@ class JobService(Component):
         return {}
 
     async def list(self, call: ServerCall) -> Any:
-        """`job.list {everybody?, since_at?, known?, moves?, prove?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
+        """`job.list {everybody?, since_at?, known?, known_tasks?, moves?, prove?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
 
         With `since_at` (seconds since 1970) also the latest 2,000 that ended since then; `more`: there may be others. A node keeps them for 7 days.
-        Of these, it leaves out the jobs whose ids are in `known`.
+        Of these, it leaves out the jobs whose ids are in `known`, and the tasks in `known_tasks`, which has a bitmap for each array.
         With `moves` those that run have `movable`, and `stays`: why not. With `prove`, see `history.Proving`, foreground jobs have `proof`.
         For an interactive session, the jobs that it may see have `is_open`.
         """
@@ -245,8 +245,9 @@ class JobService(Component):
         if not isinstance(since_at, int | float):
             return {"jobs": history.to_wire(await self._marked(rows, call.caller), proving, proof_of)}
         whose = None if everybody else call.caller.name
-        known = params_as(call, history.Known).known
-        ended, more = await self.jobs.commit.do(self.jobs.store.history, call.caller.vo, whose, since_at, history.ROWS_MAX, known)
+        spared = params_as(call, history.Known)
+        asked = call.caller.vo, whose, since_at, history.ROWS_MAX, spared.known, spared.known_tasks
+        ended, more = await self.jobs.commit.do(self.jobs.store.history, *asked)
         rows = [*history.rows(ended, self.jobs.node, set(self.jobs.live)), *rows]
         return {"jobs": history.to_wire(await self._marked(rows, call.caller), proving, proof_of), "more": more}
 

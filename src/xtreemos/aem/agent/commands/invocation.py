@@ -7,6 +7,8 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from xtreemos.aem.agent.ghost.ports import Hello, Output, Owned, RunEvent
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.errors import XosError, error_report
@@ -19,6 +21,14 @@ ERRORS_SHOWN: Final = 3
 def error_output(error: XosError, hello: Hello) -> bytes:
     """Return the line that reports an error to the calling process."""
     return bytes_of(error_report(error, hello.environment) + "\n")
+
+
+def indented_json(value: object) -> str:
+    """Return `json.dumps(value, indent=1)`. That runs in Python, and takes five times as long for a long listing."""
+    try:
+        return msgspec.json.format(json.dumps(value), indent=1)
+    except msgspec.DecodeError:  # an infinite number, or a byte that was not UTF-8
+        return json.dumps(value, indent=1)
 
 
 class Invocation:
@@ -50,7 +60,7 @@ class Invocation:
 
     async def write_json(self, value: object) -> None:
         """Write the result of `--json`."""
-        await self.write(json.dumps(value, indent=1) + "\n")
+        await self.write(indented_json(value) + "\n")
 
     async def warn(self, text: str) -> None:
         """Write one line to standard error."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import time
 from collections import Counter
@@ -56,6 +57,8 @@ def fold_parts(statuses: Sequence[JobStatus]) -> list[JobStatus]:
     drivers = {status.job for status in statuses if status.parts}
     jobs: dict[str, list[JobStatus]] = {}
     parts = [status for status in statuses if status.part_of]
+    if not (drivers or parts):
+        return list(statuses)
     for status in statuses:
         if not status.part_of:
             jobs.setdefault(status.job, []).append(status)
@@ -129,17 +132,13 @@ def since(statuses: Sequence[JobStatus], at: float) -> list[JobStatus]:
     """Return the jobs that are alive or ended since `at`; an array stays whole if one of its tasks is among them."""
 
     def is_later(status: JobStatus) -> bool:
-        return not status.has_ended or (status.ended_at or status.started_at or status.submitted_at or 0.0) >= at
+        return not status.has_ended or (status.fold or status).last_at >= at
 
     arrays = {status.array for status in statuses if status.array and is_later(status)}
     return [status for status in statuses if is_later(status) or status.array in arrays]
 
 
-def _age(status: JobStatus) -> str:
-    elapsed = status.elapsed_s(time.time())
-    if elapsed is None:
-        return "-"
-    seconds = int(elapsed)
+def _age(seconds: int) -> str:
     hours, rest = divmod(seconds, 3600)
     return f"{hours}:{rest // 60:02d}:{rest % 60:02d}" if hours else f"{rest // 60}:{rest % 60:02d}"
 
@@ -169,9 +168,11 @@ def fold_arrays(statuses: Sequence[JobStatus], *, ended: bool) -> list[JobStatus
             arrays.setdefault(status.array, []).append(status)
     folded = []
     for status in statuses:
-        tasks = arrays.pop(status.array, None) if status.array else [status]
-        if tasks and (ended or not all(task.has_ended for task in tasks)):
-            folded.append(_array_row(tasks) if status.array else status)
+        if not status.array:
+            if ended or not status.has_ended:
+                folded.append(status)
+        elif (tasks := arrays.pop(status.array, None)) and (ended or not all(task.has_ended for task in tasks)):
+            folded.append(_array_row(tasks))
     return folded
 
 
@@ -183,24 +184,28 @@ def _kind(status: JobStatus) -> str:
 
 def _array_row(tasks: list[JobStatus]) -> JobStatus:
     """Sum up the tasks of an array: memory is that of those that run, of an array that is over the most that one had."""
-    count = Counter(map(_kind, tasks))
+    count = Counter[str]()
+    for task in tasks:
+        count[_kind(task)] += task.fold.count if task.fold else 1
+    sums = [task.fold or task for task in tasks]
     kinds = dict.fromkeys(("done", "failed", "running", *count))
     live = [task for task in tasks if not task.has_ended]
-    nodes = sorted({task.node for task in live or tasks if task.node})
-    ended_at = max(task.ended_at or 0.0 for task in tasks)
-    memory = [task.memory_bytes for task in live or tasks]
+    nodes = sorted({node for task in live or tasks for node in (task.fold.nodes if task.fold else (task.node,)) if node})
+    ended_at = max(one.ended_at or 0.0 for one in sums)
+    memory = [(task.fold or task).memory_bytes for task in live or tasks]
     return tasks[0].having(
         job=tasks[0].array,
         node=nodes[0] if len(nodes) == 1 else f"{len(nodes)} nodes" if nodes else "",
         state="running" if count["running"] else _kind(live[0]) if live else "failed" if count["failed"] else "done",
-        started_at=min((task.started_at for task in tasks if task.started_at), default=None) if live or ended_at else None,
+        started_at=min((one.started_at for one in sums if one.started_at), default=None) if live or ended_at else None,
         exit=None if live else {"ended_at": ended_at},
-        cpu_s=sum(task.cpu_s for task in tasks),
+        cpu_s=sum(one.cpu_s for one in sums),
         memory_bytes=sum(memory) if live else max(memory),
         reason=live[0].reason if live and not count["running"] else next((task.reason for task in live if task.waits_for), ""),
         frozen=False,
         stays="",
-        command=f"{len(tasks)} tasks: {', '.join(f'{count[kind]} {kind}' for kind in kinds if count[kind])}: {tasks[0].command}",
+        fold=None,
+        command=f"{count.total()} tasks: {', '.join(f'{count[kind]} {kind}' for kind in kinds if count[kind])}: {tasks[0].command}",
     )
 
 
@@ -226,35 +231,42 @@ def _remark(status: JobStatus) -> str:
     return f"started again: {status.before[-1].what}" if status.restarts and status.before else ""
 
 
+def _cells(status: JobStatus, now_at: float) -> tuple[str, float | None, str]:
+    """Return a job's state, its elapsed time and the note behind its command."""
+    record = status.exit
+    is_plain = status.state == "ended" and status.outcome == "exited" and not (status.reason or status.stays or status.before)
+    if is_plain and record and not (status.was_skipped or record.get("reason") or record.get("signal") or record.get("cancelled")):
+        code, ended_at = record.get("code"), record.get("ended_at")
+        if code is not None and ended_at and status.started_at:  # most rows of a long table, without the dozen calls below
+            return f"exit {code}", max(0.0, ended_at - status.started_at), ""
+    return _state(status), status.elapsed_s(now_at), status.reason or status.exit_reason or _remark(status)
+
+
 def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = False, dates: bool = False) -> str:
     """Return the listing of `xos ps`; lines cut at `width` columns if it is a terminal.
 
     `users`: say whose each job is; `dates`: say when it ended.
     """
-
-    def user(name: str) -> str:
-        return f"{name:<10} " if users else ""
-
-    def ended(text: str) -> str:
-        return f"{text:<16} " if dates else ""
-
-    label_width = max((len(status.label) for status in statuses), default=0)
-
-    def label(text: str) -> str:
-        return f"{text:<{max(label_width, len('LABEL'))}} " if label_width else ""
-
-    wide = max([10, *(len(status.node or "") for status in statuses)])
-    figures = f"{'TIME':>8} {'CPU':>8} {'MEM':>8}"
-    lines = [f"{'JOB':<14} {user('USER')}{'NODE':<{wide}} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
+    node_width = max([10, *(len(node or "") for node in {status.node for status in statuses})])
+    label_width = max(map(len, {status.label for status in statuses}), default=0)
+    columns = {  # None: the table lacks that column
+        "JOB": -14, "USER": -10 if users else None, "NODE": -node_width, "STATE": -9, "ENDED": -16 if dates else None, "TIME": 8,
+        "CPU": 8, "MEM": 8, "LABEL": -max(label_width, len("LABEL")) if label_width else None,
+    }  # fmt: skip
+    layout = "".join("%.0s" if size is None else f"%{size}s " for size in columns.values()) + "%s"
+    lines, now_at = [layout % (*columns, "COMMAND")], time.time()
+    age, size = functools.cache(_age), functools.cache(size_text)
     for status in statuses:
-        note = status.reason or status.exit_reason or _remark(status)
+        state, elapsed_s, note = _cells(status, now_at)
         if status.part and status.part_of not in (None, status.job):
             note = "; ".join(filter(None, (f"part p{status.part} of job {status.part_of}", note)))
-        command = label(status.label or "-") + status.command + (f"   ({note})" if note else "")
-        end = ended(moment(status.ended_at) if dates and status.ended_at else "-")
-        usage = f"{_age(status):>8} {f'{status.cpu_s:.2f}s':>8} {size_text(status.memory_bytes):>8}"
-        lines.append(f"{status.job:<14} {user(status.user)}{status.node or '-':<{wide}} {_state(status):<9} {end}{usage} {command}")
-    return "".join(f"{line[:width] if width else line}\n" for line in lines)
+        cells = (
+            status.job, status.user, status.node or "-", state, moment(status.ended_at) if dates and status.ended_at else "-",
+            "-" if elapsed_s is None else age(int(elapsed_s)), f"{status.cpu_s:.2f}s", size(status.memory_bytes), status.label or "-",
+            f"{status.command}   ({note})" if note else status.command,
+        )  # fmt: skip
+        lines.append(layout % cells)
+    return "\n".join([line[:width] for line in lines] if width else lines) + "\n"
 
 
 def checkpoints_table(rows: Sequence[Checkpoint]) -> str:

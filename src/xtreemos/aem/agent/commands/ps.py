@@ -93,7 +93,7 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
             raise
         await show([*found, *args.unsent], args, call, api.user, by_name=by_name)
         return await call.fail(incomplete(outage))
-    found = [status for status in found if args.all or by_name or not is_far_end(status.command)]
+    found = list(found) if args.all or by_name else [status for status in found if not is_far_end(status.command)]
     if by_name and not args.json and any(status.parts for status in found):
         others = [] if all(status.has_ended for status in found) else await api.list()
         found = [listings.with_parts(status, others) if status.parts else status for status in found]
@@ -134,7 +134,7 @@ async def show(
         shown = listings.name_tasks(listings.as_tree(shown) if args.tree else shown)
     else:
         shown = listings.fold_arrays(listings.fold_parts(found), ended=with_ended)
-    of_others = any(status.user != user for status in shown)
+    of_others = bool({status.user for status in shown} - {user})
     await call.write(listings.ps_table(shown, call.width, users=of_others, dates=args.since is not None))
 
 
@@ -158,8 +158,9 @@ async def _named(api: JobsApi, names: Sequence[str], call: Invocation, attendanc
 async def _listing(api: JobsApi, args: Namespace, call: Invocation, attendance: Attendance) -> Sequence[JobStatus]:
     ended_since = time.time() - DAY_S if args.all and args.since is None else args.since
     live = ended_since is None and not (args.jobs or args.label)  # a named or labelled job may have ended before its descendants
+    fold = not (args.json or args.tree or args.unsent)  # the tasks of the outbox are compared with the listed ones by their ids
     found = await api.list(
-        ended_since=ended_since, live=live, all_users=args.all, movability=True, label=args.label, attendance=attendance
+        ended_since=ended_since, live=live, all_users=args.all, movability=True, label=args.label, fold=fold, attendance=attendance
     )
     if absent := await api.absent(attendance):
         await call.warn(absent.line(listings.INCOMPLETE))

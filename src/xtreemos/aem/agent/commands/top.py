@@ -36,7 +36,10 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     warned = ""
     for count in itertools.count(1):
         attendance = Attendance()
-        found = await (api.get(args.jobs, attendance=attendance) if args.jobs else api.list(attendance=attendance))
+        if args.jobs:
+            found = await api.get(args.jobs, attendance=attendance)
+        else:
+            found = await api.list(fold=not args.json, attendance=attendance)
         live = [status for status in found if not status.has_ended]
         nodes = await api.nodes(tolerant=True, attendance=attendance)
         relayed = await api.relay_traffic(nodes)

@@ -139,7 +139,7 @@ class Learner:
     def saw(self, statuses: Iterable[JobStatus]) -> None:
         """Learn from whatever the manager tells this session, so that an end which the user has seen counts for the next job."""
         for status in statuses:
-            if status.has_ended and self.history.ended(status.job, status.exit or {}):
+            if status.job in self.history.awaited and status.has_ended and self.history.ended(status.job, status.exit or {}):
                 self._changed.set()
 
     async def _follow(self, statuses_of: StatusesOf) -> None:

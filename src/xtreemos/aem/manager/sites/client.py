@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -215,17 +216,19 @@ class AllSitesClient(JobsClient):
         since_at: float | None = None,
         live: bool = False,
         number: int = 0,
+        fold: bool = False,
     ) -> list[View]:
-        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number)
+        listed = functools.partial(
+            JobsClient.list_jobs, everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number, fold=fold
+        )
+        own = await listed(self)
         if not self.has_sites or ((array or number) and own):
             return own
 
         async def ask(site: str) -> list[View]:
             client = self._clients[site]
             await asyncio.wait_for(client.ask("status", {"jobs": []}), SITE_S)  # a dead site fails sooner than a long list ends
-            return await asyncio.wait_for(
-                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number), LIST_S
-            )
+            return await asyncio.wait_for(listed(client), LIST_S)
 
         return self._merged(own, await self._gather(await self._origins(everybody=everybody), ask))
 

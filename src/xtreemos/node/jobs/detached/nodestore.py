@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
@@ -30,7 +30,7 @@ from xtreemos.aem.manager.model import Answer, Cause, Ended, Said
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import XosError
 from xtreemos.foundation import formats
-from xtreemos.names import LINK_MARK
+from xtreemos.names import LINK_MARK, without_tasks
 
 SCHEMA_VERSION = 2
 VERSION_QUERY = "SELECT value FROM meta WHERE key = 'version'"
@@ -491,20 +491,24 @@ class NodeStore:
         return [[Ancestor(one.removesuffix(LINK_MARK), 0, is_submitter=one.endswith(LINK_MARK)) for one in line] for line in lines]
 
     def history(
-        self, vo: str, user: str | None, since_at: float, limit: int, known: Collection[str] = ()
+        self, vo: str, user: str | None, since_at: float, limit: int, known: Collection[str] = (), tasks: Mapping[str, bytes] | None = None
     ) -> tuple[list[Attempt], bool]:
         """Return the latest attempts of a VO (with `user`: that are this user's) that ended since then, newest first.
 
         Not those that certainly never ran here: their job was started elsewhere, or its caller was told.
-        Those of `known` jobs count against `limit` but are left out. The second result tells whether `limit` was reached.
+        Those of `known` jobs and `tasks` (see `without_tasks`) count against `limit` but are left out, unread.
+        The second result tells whether `limit` was reached.
         """
         where = (  # the first term is that of the index, word for word: else SQLite reads the whole table
             "state IN ('ended', 'refused') AND state = 'ended' AND ended_at >= ?3 AND vo = ?1 AND (?2 IS NULL OR user = ?2)"
             " AND cause != 'refused' ORDER BY ended_at DESC LIMIT ?4"
         )
-        with self._lock:
-            rows = self._db.execute(f"SELECT {_COLUMNS} FROM attempt WHERE {where}", (vo, user, since_at, limit)).fetchall()  # noqa: S608  # our own text
-        return [_attempt(row) for row in rows if row[0] not in known], len(rows) == limit
+        query = f"SELECT group_concat(job), group_concat(rowid) FROM (SELECT job, rowid FROM attempt WHERE {where})"  # noqa: S608  # our own text
+        with self._lock:  # two texts cost much less than thousands of rows
+            jobs, rowids = (text.split(",") if text else [] for text in self._db.execute(query, (vo, user, since_at, limit)).fetchone())
+            wanted = set(without_tasks(set(jobs).difference(known), tasks or {}))
+            chosen = ",".join([rowid for job, rowid in zip(jobs, rowids, strict=True) if job in wanted])
+            return self._select(f"rowid IN ({chosen}) ORDER BY ended_at DESC, rowid DESC", ()), len(jobs) == limit
 
     def last_ends(self, vo: str) -> dict[str, float]:
         """Return when the last attempt of each user of a VO has ended."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import operator
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
@@ -24,7 +26,7 @@ from xtreemos.aem.manager.model import LISTED_S, JobUnknown, NoManager
 from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
-from xtreemos.names import array_of, check_job, is_job
+from xtreemos.names import array_of, check_job, is_job, without_tasks
 
 LIST_S: Final = 5.0
 RETRY_S: Final = 0.2
@@ -34,6 +36,9 @@ ENDS_S: Final = 0.5
 """The nodes are asked without the manager's ends after this time, so that a silent site and a silent node are awaited together."""
 CLOCKS_APART_S: Final = 600.0
 T = TypeVar("T")
+_Known = dict[str, Any]
+"""The parameters of `job.list` that name the ends which the caller has from the manager."""
+_parts_of: Final = operator.attrgetter("parts")
 
 
 def _is_final(claim: JobStatus, managed: JobStatus) -> bool:
@@ -51,8 +56,8 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
 
     The latest attempt counts, because the earlier ones were lost. The manager decides how a detached job ended.
     """
-    known = {status.job: status for status in managed}
-    detached = {job for job, status in known.items() if status.detached}
+    known, claims = {status.job: status for status in managed}, list(claims)
+    detached = {claim.job for claim in claims if claim.job in known and known[claim.job].detached}
     for claim in claims:
         before = known.get(claim.job)
         if before is None:
@@ -69,7 +74,7 @@ def combine(managed: Iterable[JobStatus], claims: Iterable[JobStatus]) -> list[J
                 merged.having(reason=claim.reason) if before.state == "away" else merged
             )  # its node has just answered
     parts: dict[str, list[JobStatus]] = {}
-    for job, status in known.items():
+    for job, status in known.items() if any(map(_parts_of, known.values())) else ():
         driver = known.get(status.started_by or status.parent or "")  # of a job that has ended, a node reports only the parent
         if driver and driver.parts and driver.wrapper:  # the argv of its parts may be a wrapper, too
             known[job] = status.having(command=driver.command, label=driver.label, wrapper=status.wrapper or status.command)
@@ -97,18 +102,42 @@ def _nodes_of(jobs: Sequence[str], managed: Iterable[JobStatus], own: Mapping[st
     return {known[job] for job in jobs} if all(job in known for job in jobs) else None
 
 
-def _ends_by_node(managed: Iterable[JobStatus]) -> dict[str, list[str]]:
+def _ends_by_node(managed: Iterable[JobStatus]) -> dict[str, _Known]:
     """Return the latest jobs that have ended on each node. The manager decides how they ended, so the node need not list them. Pure."""
-    ends: dict[str, list[str]] = {}
+    ends, folds = defaultdict[str, list[str]](list), defaultdict[str, list[JobStatus]](list)
     for status in managed:
-        if status.node and status.has_ended:
-            ends.setdefault(status.node, []).append(status.job)
-    return {node: jobs[-ENDS_MAX:] for node, jobs in ends.items()}
+        if status.fold is not None:
+            for node in status.fold.nodes:
+                folds[node].append(status)
+        elif status.node and status.state == "ended":
+            ends[status.node].append(status.job)
+    return {
+        node: {"known": ends[node][-ENDS_MAX:], "known_tasks": _folded_ends(folds[node][-ENDS_MAX:])}
+        for node in ends.keys() | folds.keys()
+    }
+
+
+def _folded_ends(managed: Iterable[JobStatus]) -> dict[str, bytes]:
+    """Return the ended tasks that the folds among these statuses stand for: a `TaskBitmap` for each array. Pure."""
+    masks = defaultdict[str, int](int)
+    for status in managed:
+        if status.fold is not None:
+            masks[array_of(status.job)] |= int.from_bytes(status.fold.ended, "little")
+    return {array: mask.to_bytes((mask.bit_length() + 7) // 8, "little") for array, mask in masks.items()}
+
+
+def _not_folded(claims: list[JobStatus], managed: Iterable[JobStatus]) -> list[JobStatus]:
+    """Drop the claims on tasks that a fold has counted. Nodes of earlier releases list them, and so do those of lost attempts. Pure."""
+    if not claims or not (tasks := _folded_ends(managed)):
+        return claims
+    others = set(without_tasks((claim.job for claim in claims), tasks))
+    return [claim for claim in claims if claim.job in others]
 
 
 def mark_parents(statuses: Sequence[JobStatus], also_living: Iterable[str] = ()) -> list[JobStatus]:
     """Return the statuses with their `parent` filled in. Pure."""
-    living = {status.job for status in statuses if not status.has_ended}.union(also_living)
+    has_children = any(map(operator.attrgetter("ancestors"), statuses))
+    living = {status.job for status in statuses if not status.has_ended}.union(also_living) if has_children else ()
     return [
         one if one.reported is OF_LISTING and not one.ancestors else one.having(parent=one.parent_among(living)) for one in statuses
     ]
@@ -149,6 +178,7 @@ class JobFinder:
         ended_since: float | None = None,
         live: bool = False,
         movability: bool = False,
+        fold: bool = False,
         attendance: Attendance | None = None,
     ) -> list[JobStatus]:
         """Return jobs in the order of their start; see `JobsApi.list`. With `jobs`, the manager is asked only about those."""
@@ -161,13 +191,13 @@ class JobFinder:
         located: asyncio.Future[set[str] | None] = asyncio.get_running_loop().create_future()
         if not jobs:
             located.set_result(None)
-        ends: asyncio.Future[dict[str, list[str]]] = asyncio.get_running_loop().create_future()
+        ends: asyncio.Future[dict[str, _Known]] = asyncio.get_running_loop().create_future()
         if ended_since is None or jobs is not None:
             ends.set_result({})
         of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance, located=located, ends=ends))
         try:
             managed = await (
-                self._detached.statuses(everybody=all_users, ended_since=ended_since, live=live, attendance=attendance)
+                self._detached.statuses(everybody=all_users, ended_since=ended_since, live=live, fold=fold, attendance=attendance)
                 if jobs is None
                 else self._detached.statuses_of(jobs)
             )
@@ -177,7 +207,7 @@ class JobFinder:
                 located.set_result(_nodes_of(jobs, managed, self._core.locator.own()))
             if not ends.done():
                 ends.set_result(_ends_by_node(managed))
-            claims = await of_nodes
+            claims = _not_folded(await of_nodes, managed)
         finally:
             await cancel_all([of_nodes])
         if proofs is not None and "prove" in asked:
@@ -190,9 +220,10 @@ class JobFinder:
         believed = locating.believed(claims, reported, self._core.locator.own())
         started = {claim.job for claim in believed}
         waiting = [status for status in (*self._core.waiting(), *self._core.unreachable()) if status.job not in started]
-        found = mark_parents(mark_arrays(combine(managed, believed) + waiting))
-        if spared := {job for on_node in ends.result().values() for job in on_node}:  # add what their nodes would have reported
-            found = [status.having(vo=self._core.vo, pids=0) if status.job in spared else status for status in found]
+        folded = [array_of(status.job) for status in managed if status.fold and status.fold.count > 1]
+        found = mark_parents(mark_arrays(combine(managed, believed) + waiting, folded))
+        if not fold and (spared := {job for on_node in ends.result().values() for job in on_node["known"]}):
+            found = [one.having(vo=self._core.vo, pids=0) if one.job in spared else one for one in found]  # as their nodes report
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
 
     async def _proven(
@@ -248,7 +279,7 @@ class JobFinder:
         attendance: Attendance,
         *,
         located: Awaitable[set[str] | None],
-        ends: asyncio.Future[dict[str, list[str]]],
+        ends: asyncio.Future[dict[str, _Known]],
     ) -> list[JobStatus]:
         """Ask the nodes that may have jobs of the user. If these are many, ask only those on which the wanted jobs are `located`."""
         if (wanted := await located) is not None:
@@ -260,7 +291,7 @@ class JobFinder:
             await asyncio.wait([ends], timeout=ENDS_S)
         known = ends.result() if ends.done() else {}
         calls = (
-            self._core.pool.call(one.node, "job.list", asked | {"known": known.get(one.node, [])}, timeout_s=LIST_S)
+            self._core.pool.call(one.node, "job.list", {**asked, "known": [], **known.get(one.node, {})}, timeout_s=LIST_S)
             for one in nodes
         )
         claims = []

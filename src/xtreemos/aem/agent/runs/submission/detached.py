@@ -195,14 +195,21 @@ class Detached:
         return await self._client.turn(wish)
 
     async def statuses(
-        self, *, everybody: bool = False, ended_since: float | None = None, live: bool = False, attendance: Attendance | None = None
+        self,
+        *,
+        everybody: bool = False,
+        ended_since: float | None = None,
+        live: bool = False,
+        fold: bool = False,
+        attendance: Attendance | None = None,
     ) -> list[JobStatus]:
         """Return the user's detached jobs, or for an administrator those of all users.
 
         Those that ended within a day or since `ended_since` are included. With `live`, they may be missing, except tasks of live arrays.
+        For `fold` see `JobsApi.list`.
         """
         since_at = time.time() - LISTED_S if ended_since is None else min(ended_since, time.time() - LISTED_S)
-        views = await self._client.list_jobs(everybody=everybody, ended=True, since_at=since_at, live=live)
+        views = await self._client.list_jobs(everybody=everybody, ended=True, since_at=since_at, live=live, fold=fold)
         for head in itertools.chain(*self._client.absent().values()):
             (attendance or Attendance()).note_failure(head)
         return self._seen(views, OF_LISTING)
