@@ -74,7 +74,9 @@ class Listed:
             if record := record_of(start.job):
                 ends.append(Ended(start.job, start.attempt, Cause.EXITED, "", record))
                 store.ended(ends[-1:], record["ended_at"])
-        self.bench.beat(node, slots=0, live=[one for one in self._live(node) if one[0] not in {end.job for end in ends}], ended=ends)
+        self.bench.beat(
+            node, slots=0, live=[one for one in self._live(node) if one[0] not in {end.job for end in ends}], ended=ends
+        )
         return len(ends)
 
     def _live(self, node):

@@ -81,12 +81,14 @@ def test_a_plain_job_stays_within_its_counts(counted, kind):
 def test_a_node_does_not_list_the_ends_that_the_manager_knows(counted):
     grid, _files = counted
 
-    def calls() -> float:
-        return measure(*counted, "xos ps --all", TASKS)["xosd", "calls"]
+    def calls(daemon: str) -> float:
+        return measure(*counted, "xos ps --all", TASKS)[daemon, "calls"]
 
-    before = min(calls(), calls())
+    before = {daemon: min(calls(daemon), calls(daemon)) for daemon in ("xosd", "agent")}
     grid.out(COMMANDS["task"][0])
-    until(lambda: calls() - before < 1, "an ended task costs its node no call")
+    until(lambda: calls("xosd") - before["xosd"] < 1, "an ended task costs its node no call")
+    until(lambda: calls("agent") - before["agent"] < 1, "an ended task costs the agent no call")
+    assert grid.out("xos ps --all").endswith(f" {TASKS} tasks: {TASKS} done: true\n")
     listed = json.loads(grid.out("xos ps --all --json"))[-1]
     [named] = json.loads(grid.out(f"xos ps --json {listed['array']}.{listed['index']}"))
     assert listed == named, "the node's report, which a named job gets, adds nothing"

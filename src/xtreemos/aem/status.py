@@ -459,7 +459,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
 _FIELDS: Final = frozenset(JobStatus.__struct_fields__) - {"reported", "newer", "fold"}
 _OF_PLAIN_END: Final = frozenset({"job", "user", "name", "state", "node", "submitted_at", "started_at", "outcome", "exit", "seq"})
-"""The keys of most views in a folded listing. They are decoded in a third of the time."""
+"""The keys of most views in a folded listing. They are decoded by a short way."""
 _NESTED: Final = ("before", "ancestors", "step", "limits")
 
 

@@ -1,4 +1,4 @@
-"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes no job.
+"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes no row.
 
 A *folded* listing serves the tables that show an array as one row. Of each submission it has one view for the tasks that have succeeded,
 one for those that have failed, and one for those that have never been placed, each with a `status.Fold`. Only nodes know what the other
@@ -46,7 +46,10 @@ _NOT_RARE: Final = _rare_of(model.Row(job="", user="", seq=0, name=""))
 _submission_of: Final = operator.attrgetter("row.seq", "row.user")
 """The jobs of one submission are neighbours in the manager's table."""
 _ENDED: Final = State.ENDED  # an enumeration's attributes are slow
+_NOT_SHOWN: Final = ("core", "output_bytes")
+"""Fields of each exit record that neither a table nor the agent's learner reads."""
 View = dict[str, Any]
+_Listed = View | msgspec.Raw
 
 
 def number_of(params: Mapping[str, Any], name: str, default: float) -> float:
@@ -102,7 +105,9 @@ class _Sums:
 
     def fold(self) -> Fold:
         ended, nodes = self.mask.to_bytes((self.mask.bit_length() + 7) // 8, "little"), tuple(sorted(self.nodes - {""}))
-        return Fold(self.mask.bit_count(), ended, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at)
+        return Fold(
+            self.mask.bit_count(), ended, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at
+        )
 
 
 class _Tasks:
@@ -143,7 +148,7 @@ class _Tasks:
         return [*listed, (unplaced[min(unplaced)], Fold(len(unplaced)))] if unplaced else listed
 
 
-def _fitting(chunks: list[list[View]], limit: float) -> tuple[bytes, int]:
+def _fitting(chunks: list[list[_Listed]], limit: float) -> tuple[bytes, int]:
     """Return the encoded views of as many whole chunks as one answer takes, and the number of these chunks."""
     count = bisect.bisect_right(list(itertools.accumulate(map(len, chunks))), limit)
     while True:
@@ -186,9 +191,10 @@ class Listings:
         self._arrays: dict[str, dict[str, _Tasks]] = {}
         """By array, and by the first job of each of its submissions."""
 
-    def forget(self, job: str) -> None:
-        """Drop the sums that include an ended job, whose row changes or goes."""
-        self._arrays.pop(array_of(job), None)
+    def forget(self, job: Job) -> None:
+        """Drop what was kept of an ended job, whose row changes or goes."""
+        job.listed = None
+        self._arrays.pop(array_of(job.row.job), None)
 
     def page(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
         """Answer the question `list`. A page has a folded submission as a whole, because its tasks may change before the next page."""
@@ -201,12 +207,18 @@ class Listings:
         encoded, taken = _fitting(chunks, limit)
         if chunks and not taken and params.get("fold"):  # too many of its tasks run
             return self.page(event, params | {"fold": False})
-        views = msgspec.Raw(encoded) if params.get("brief") else list(itertools.chain.from_iterable(chunks[:taken]))
+        views = (
+            msgspec.Raw(encoded)
+            if params.get("brief") or params.get("fold")
+            else list(itertools.chain.from_iterable(chunks[:taken]))
+        )
         last = chunks[taken - 1] if taken else [{}]
-        is_whole = len(last) > 1 or "fold" in last[0]  # the next page begins with another submission
+        is_whole = len(last) > 1 or (
+            isinstance(last[0], dict) and "fold" in last[0]
+        )  # the next page begins with another submission
         return {"jobs": views, "more": taken < len(chunks)} | ({"is_whole": True} if is_whole else {})
 
-    def _chunks(self, event: Asked, params: dict[str, Any]) -> Iterator[list[View]]:
+    def _chunks(self, event: Asked, params: dict[str, Any]) -> Iterator[list[_Listed]]:
         """Yield the views that the question `list` asks for: those of a folded submission together, and all others singly."""
         user = None if event.admin and params.get("all") else event.user
         after, behind = number_of(params, "after", 0), params.get("after_job")  # within one submission, go on behind this task
@@ -215,7 +227,6 @@ class Listings:
         since_at, only_live, with_ended = params.get("since_at"), params.get("live"), params.get("ended")
         folds = bool(params.get("fold") and with_ended and not (array or number))
         view_of = self._table_view if folds else self._brief_view if params.get("brief") else self.view
-
         is_wanted = _is_live if only_live else functools.partial(self._is_recent, since_at, self._now_s())
         wanted: set[str] | None = None  # the arrays with a wanted task: a second pass, which most pages do not need
         for first, tasks in self._submissions(user, after):
@@ -226,34 +237,36 @@ class Listings:
                 wanted = self._arrays_with(is_wanted, user) if wanted is None else wanted
                 if not wanted or array_of(row.job) not in wanted:
                     continue
-            if folds and tasks and row.seq > after:
-                yield self._folded(tasks, event)
+            if folds and row.seq > after:
+                yield self._folded(tasks, event) if tasks else [self._single(first, event)]
                 continue
             for job in tasks.jobs if tasks else (first,):
                 row = job.row
                 if (row.seq == after and task_index(row.job) <= index) or (row.state is _ENDED and not with_ended):
                     continue
                 if not number or (row.notes and has_number(row.job, numbers_in(row.notes), number)):
-                    yield [view_of(job) if event.signer is None else marked(view_of(job), job, event)]
+                    yield [marked(view_of(job), job, event)]
 
     def _submissions(self, user: str | None, from_seq: float) -> Iterator[tuple[Job, _Tasks | None]]:
         """Yield the first job of each submission of a user, or of everybody, and its tasks if it has several."""
         for (seq, whose), group in itertools.groupby(self._jobs.values(), _submission_of):
             if seq < from_seq or user not in (None, whose):
                 continue
-            first = next(group)
-            if (second := next(group, None)) is None:
-                if first.row.guest is None:
-                    yield first, None
+            if len(jobs := list(group)) > 1 and (tasks := self._tasks_of(jobs)) is not None:
+                yield jobs[0], tasks
                 continue
-            array = array_of(first.row.job)
-            if (tasks := self._arrays.get(array, {}).get(first.row.job)) is None:
-                jobs = [first, second, *group]
-                if any(job.row.guest is not None or job.row.parts or not job.row.job.startswith(array) for job in jobs):
-                    yield from ((job, None) for job in jobs if job.row.guest is None)
-                    continue
-                tasks = self._arrays.setdefault(array, {})[first.row.job] = _Tasks(jobs)
-            yield first, tasks
+            for job in jobs:
+                if job.row.guest is None:
+                    yield job, None
+
+    def _tasks_of(self, jobs: list[Job]) -> _Tasks | None:
+        """Return the sums of one submission's jobs; None if they are not the plain tasks of an array."""
+        first = jobs[0].row.job
+        if (tasks := self._arrays.get(array := array_of(first), {}).get(first)) is not None:
+            return tasks
+        if any(job.row.guest is not None or job.row.parts or not job.row.job.startswith(array) for job in jobs):
+            return None
+        return self._arrays.setdefault(array, {}).setdefault(first, _Tasks(jobs))
 
     def _arrays_with(self, is_wanted: Callable[[Job], bool], user: str | None) -> set[str]:
         return {
@@ -262,17 +275,25 @@ class Listings:
             if (any(map(is_wanted, tasks.latest())) if tasks else is_wanted(first))
         }
 
-    def _folded(self, tasks: _Tasks, event: Asked) -> list[View]:
-        views = []
+    def _single(self, job: Job, event: Asked) -> _Listed:
+        """Return a job that is no task, for a folded listing. One that has ended is encoded only once."""
+        if job.row.state is not _ENDED or event.signer is not None:
+            return marked(self._table_view(job), job, event)
+        if job.listed is None:
+            job.listed = msgspec.Raw(msgspec.msgpack.encode(self._table_view(job)))
+        return job.listed
+
+    def _folded(self, tasks: _Tasks, event: Asked) -> list[_Listed]:
+        views: list[_Listed] = []
         for job, fold in tasks.folded():
             view = marked(self._table_view(job), job, event)
             views.append(view if fold is None else view | {"fold": msgspec.structs.astuple(fold)})
         return views
 
     def _table_view(self, job: Job) -> View:
-        """Return a brief view. That of a job which has just run to its end lacks what no table shows."""
-        row = job.row
-        if row.state is not _ENDED or not row.exit or _rare_of(row) != _NOT_RARE:
+        """Return a brief view. That of a plain job which has ended lacks what no table shows."""
+        row, record = job.row, job.row.exit or {}
+        if row.state is not _ENDED or not record.get("ended_at") or _rare_of(row) != _NOT_RARE:
             return self._brief_view(job)
         return {
             "job": row.job,
@@ -283,7 +304,7 @@ class Listings:
             "submitted_at": row.submitted_at,
             "started_at": job.started_at,
             "outcome": row.outcome,
-            "exit": row.exit,
+            "exit": {name: value for name, value in record.items() if value is not None and name not in _NOT_SHOWN},
             "seq": row.seq,
         }
 

@@ -456,7 +456,7 @@ class Machine:
         """Return the row that takes the place of an ended job. Its attempts count on, because nodes accept each number only once."""
         old = before.row
         del self._jobs[old.job]  # listings are in the order of the submissions
-        self._listings.forget(old.job)
+        self._listings.forget(before)
         self._steps.forget(before)
         self._gates.revived(old)
         what = verdict.judge(JobStatus(job=old.job, exit=model.checked_exit(old.exit), outcome=old.outcome, reason=old.reason))[0]
@@ -490,7 +490,7 @@ class Machine:
             self._waiting[job.user] += (changes["state"] is State.QUEUED) - (job.row.state is State.QUEUED)
             changes["left_on"] = ""
         if job.row.outcome is not None:
-            self._listings.forget(job.row.job)
+            self._listings.forget(job)
         job.row = msgspec.structs.replace(job.row, **changes)
         self._rows.append(job.row)
         if "preempted_on" in changes:
@@ -1095,7 +1095,7 @@ class Machine:
 
     def _drop(self, job: Job) -> None:
         self._steps.forget(self._jobs.pop(job.row.job))
-        self._listings.forget(job.row.job)
+        self._listings.forget(job)
         self._submitters[job.user] -= job.row.guest is None
         self._forget.append(job.row.job)
 

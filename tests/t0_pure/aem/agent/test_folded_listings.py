@@ -55,7 +55,13 @@ def test_a_folded_table_equals_that_of_an_earlier_manager_at_every_step(grid, se
     def record_of(_job):
         at = grid.now_at - dice.randrange(10, 200)
         return dice.choice(
-            [None, exit_record(at), exit_record(at), exit_record(at, 3, rss_bytes_max=dice.randrange(1 << 24)), exit_record(at, None, signal=9)]
+            [
+                None,
+                exit_record(at),
+                exit_record(at),
+                exit_record(at, 3, rss_bytes_max=dice.randrange(1 << 24)),
+                exit_record(at, None, signal=9),
+            ]
         )
 
     def fail_over():
@@ -109,7 +115,9 @@ def test_the_sums_follow_tasks_that_are_repeated_or_forgotten(grid, monkeypatch)
 def test_pages_of_any_size_make_the_same_table(grid, monkeypatch, rows_max, bytes_max):
     for count in (1, 12, 1, 1, 30, 5, 1):
         grid.submit(count)
-    grid.run(slots=30, record_of=lambda job: None if task_index(job) % 3 == 1 else exit_record(grid.now_at - 60, task_index(job) % 2))
+    grid.run(
+        slots=30, record_of=lambda job: None if task_index(job) % 3 == 1 else exit_record(grid.now_at - 60, task_index(job) % 2)
+    )
     whole = printed(grid, ["--all"], {"fold"})
     monkeypatch.setattr(model, "LIST_ROWS_MAX", rows_max)
     monkeypatch.setattr(model, "MESSAGE_BYTES_MAX", bytes_max)
@@ -121,7 +129,9 @@ def test_each_task_counts_once_although_tasks_end_between_pages(grid, monkeypatc
     for _ in range(4):
         grid.submit(20)
     monkeypatch.setattr(model, "LIST_ROWS_MAX", 3)
-    grid.before_page = lambda: grid.run(slots=7, record_of=lambda job: exit_record(grid.now_at - 60) if task_index(job) % 4 else None)
+    grid.before_page = lambda: grid.run(
+        slots=7, record_of=lambda job: exit_record(grid.now_at - 60) if task_index(job) % 4 else None
+    )
     assert grid.ps("--all").count(" 20 tasks: ") == 4
 
 
@@ -182,10 +192,11 @@ def test_an_ended_job_costs_a_table_ten_calls(grid):
     for _ in range(200):
         grid.submit()
     assert grid.run(slots=200) == 200
+    grid.ps("--all")  # the first listing encodes the ended jobs
     cost = grid.cost("--all")
     assert cost["calls"] - empty["calls"] < 10 * 200
     assert cost["nodes"] == empty["nodes"]
-    assert cost["manager"] < 280 * 200
+    assert cost["manager"] < 250 * 200
 
 
 @pytest.mark.parametrize("code", [0, 3, None])

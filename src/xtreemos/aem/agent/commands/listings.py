@@ -255,7 +255,7 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
     }  # fmt: skip
     layout = "".join("%.0s" if size is None else f"%{size}s " for size in columns.values()) + "%s"
     lines, now_at = [layout % (*columns, "COMMAND")], time.time()
-    age, size = functools.cache(_age), functools.cache(size_text)
+    age, size = functools.cache(_age), functools.cache(size_text)  # many rows have the same
     for status in statuses:
         state, elapsed_s, note = _cells(status, now_at)
         if status.part and status.part_of not in (None, status.job):

@@ -158,7 +158,7 @@ async def _named(api: JobsApi, names: Sequence[str], call: Invocation, attendanc
 async def _listing(api: JobsApi, args: Namespace, call: Invocation, attendance: Attendance) -> Sequence[JobStatus]:
     ended_since = time.time() - DAY_S if args.all and args.since is None else args.since
     live = ended_since is None and not (args.jobs or args.label)  # a named or labelled job may have ended before its descendants
-    fold = not (args.json or args.tree or args.unsent)  # the tasks of the outbox are compared with the listed ones by their ids
+    fold = not (args.json or args.tree or args.unsent)  # the outbox's tasks are compared with the listed ones by id
     found = await api.list(
         ended_since=ended_since, live=live, all_users=args.all, movability=True, label=args.label, fold=fold, attendance=attendance
     )

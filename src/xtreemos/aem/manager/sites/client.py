@@ -219,7 +219,14 @@ class AllSitesClient(JobsClient):
         fold: bool = False,
     ) -> list[View]:
         listed = functools.partial(
-            JobsClient.list_jobs, everybody=everybody, ended=ended, array=array, since_at=since_at, live=live, number=number, fold=fold
+            JobsClient.list_jobs,
+            everybody=everybody,
+            ended=ended,
+            array=array,
+            since_at=since_at,
+            live=live,
+            number=number,
+            fold=fold,
         )
         own = await listed(self)
         if not self.has_sites or ((array or number) and own):

@@ -491,7 +491,13 @@ class NodeStore:
         return [[Ancestor(one.removesuffix(LINK_MARK), 0, is_submitter=one.endswith(LINK_MARK)) for one in line] for line in lines]
 
     def history(
-        self, vo: str, user: str | None, since_at: float, limit: int, known: Collection[str] = (), tasks: Mapping[str, bytes] | None = None
+        self,
+        vo: str,
+        user: str | None,
+        since_at: float,
+        limit: int,
+        known: Collection[str] = (),
+        tasks: Mapping[str, bytes] | None = None,
     ) -> tuple[list[Attempt], bool]:
         """Return the latest attempts of a VO (with `user`: that are this user's) that ended since then, newest first.
 
@@ -505,7 +511,9 @@ class NodeStore:
         )
         query = f"SELECT group_concat(job), group_concat(rowid) FROM (SELECT job, rowid FROM attempt WHERE {where})"  # noqa: S608  # our own text
         with self._lock:  # two texts cost much less than thousands of rows
-            jobs, rowids = (text.split(",") if text else [] for text in self._db.execute(query, (vo, user, since_at, limit)).fetchone())
+            jobs, rowids = (
+                text.split(",") if text else [] for text in self._db.execute(query, (vo, user, since_at, limit)).fetchone()
+            )
             wanted = set(without_tasks(set(jobs).difference(known), tasks or {}))
             chosen = ",".join([rowid for job, rowid in zip(jobs, rowids, strict=True) if job in wanted])
             return self._select(f"rowid IN ({chosen}) ORDER BY ended_at DESC, rowid DESC", ()), len(jobs) == limit
