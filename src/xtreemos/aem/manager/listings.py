@@ -1,4 +1,4 @@
-"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes no row.
+"""The manager's jobs as users see them: listings, states and the reasons for waiting. Pure, and it changes no job.
 
 A *folded* listing serves the tables that show an array as one row. Of each submission it has one view for the tasks that have succeeded,
 one for those that have failed, and one for those that have never been placed, each with a `status.Fold`. Only nodes know what the other
@@ -190,10 +190,12 @@ class Listings:
         self._now_s, self._now_at, self._since_s = sources.now_s, sources.now_at, since_s
         self._arrays: dict[str, dict[str, _Tasks]] = {}
         """By array, and by the first job of each of its submissions."""
+        self._encoded: dict[str, msgspec.Raw] = {}
+        """The views of the ended single jobs that a folded listing has had."""
 
     def forget(self, job: Job) -> None:
         """Drop what was kept of an ended job, whose row changes or goes."""
-        job.listed = None
+        self._encoded.pop(job.row.job, None)
         self._arrays.pop(array_of(job.row.job), None)
 
     def page(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
@@ -279,9 +281,9 @@ class Listings:
         """Return a job that is no task, for a folded listing. One that has ended is encoded only once."""
         if job.row.state is not _ENDED or event.signer is not None:
             return marked(self._table_view(job), job, event)
-        if job.listed is None:
-            job.listed = msgspec.Raw(msgspec.msgpack.encode(self._table_view(job)))
-        return job.listed
+        if (encoded := self._encoded.get(job.row.job)) is None:
+            encoded = self._encoded[job.row.job] = msgspec.Raw(msgspec.msgpack.encode(self._table_view(job)))
+        return encoded
 
     def _folded(self, tasks: _Tasks, event: Asked) -> list[_Listed]:
         views: list[_Listed] = []

@@ -159,8 +159,6 @@ class Job:
     """Until then, refusals of its parts do not end a parallel job that begins anew: the node that it has lost may return."""
     ended_s: float | None = None
     """When this manager saw it end."""
-    listed: msgspec.Raw | None = None
-    """Its encoded view, once a folded listing has had it after its end."""
     expected: Resources = NOTHING
     """What it books on its node beyond `request.resources`."""
     won_by: tuple[str, str] | None = None

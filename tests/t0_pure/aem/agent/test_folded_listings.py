@@ -111,6 +111,15 @@ def test_the_sums_follow_tasks_that_are_repeated_or_forgotten(grid, monkeypatch)
     check_tables(grid)  # the node still has them
 
 
+def test_a_repeated_job_is_listed_with_its_new_end(grid):
+    spec = grid.submit()
+    grid.run(record_of=lambda _job: exit_record(grid.now_at - 60, 3))
+    assert "exit 3" in grid.ps("--all")
+    grid.submit(job=spec.job, course=Course(replaces=1))
+    grid.run()
+    assert "exit 0" in grid.ps("--all")
+
+
 @pytest.mark.parametrize(("rows_max", "bytes_max"), [(1, 900_000), (4, 900_000), (7, 900_000), (1000, 200), (1000, 1500)])
 def test_pages_of_any_size_make_the_same_table(grid, monkeypatch, rows_max, bytes_max):
     for count in (1, 12, 1, 1, 30, 5, 1):
