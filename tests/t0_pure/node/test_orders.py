@@ -148,6 +148,9 @@ def test_an_attempt_that_waits_for_its_sync_leaves_its_slot_to_the_next_one():
     jobs, waiting = NodeJobs(None, "n1", "demo", None, None, hooks, clock_id="boot", contact=None), (job_name(2), 1)
     jobs._held = {key: nodejobs._Held(None, "alice", leased=False, launched=key != waiting) for key in ((JOB, 1), waiting)}
     jobs._pending.append(waiting)
-    assert jobs._next_batch() == []
+    batches = []
+    jobs._launch_all = lambda batch: asyncio.sleep(0, batches.append(batch))
+    assert not asyncio.run(jobs._launch_next())
     jobs.exited(JOB, 1)
-    assert jobs._next_batch() == [waiting]
+    assert asyncio.run(jobs._launch_next())
+    assert batches == [[waiting]]

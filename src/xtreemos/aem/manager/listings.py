@@ -229,6 +229,7 @@ class Listings:
         since_at, only_live, with_ended = params.get("since_at"), params.get("live"), params.get("ended")
         folds = bool(params.get("fold") and with_ended and not (array or number))
         view_of = self._table_view if folds else self._brief_view if params.get("brief") else self.view
+        since_at = since_at if isinstance(since_at, int | float) else None
         is_wanted = _is_live if only_live else functools.partial(self._is_recent, since_at, self._now_s())
         wanted: set[str] | None = None  # the arrays with a wanted task: a second pass, which most pages do not need
         for first, tasks in self._submissions(user, after):
@@ -310,13 +311,13 @@ class Listings:
             "seq": row.seq,
         }
 
-    def _is_recent(self, since_at: object, now_s: float, job: Job) -> bool:
+    def _is_recent(self, since_at: float | None, now_s: float, job: Job) -> bool:
         """Tell whether a job belongs in a listing: it lives, or has ended within LISTED_S or since `since_at`."""
         row = job.row
         if row.state is not _ENDED or (job.ended_s is not None and now_s - job.ended_s <= model.LISTED_S):
             return True
         ended_at = (row.exit or {}).get("ended_at")
-        if isinstance(since_at, int | float) and (isinstance(ended_at, float) or row.submitted_at >= since_at):
+        if since_at is not None and (isinstance(ended_at, float) or row.submitted_at >= since_at):
             return (ended_at if isinstance(ended_at, float) else row.submitted_at) >= since_at
         return job.ended_s is None and now_s - self._since_s <= model.LISTED_S  # nobody knows when it ended
 

@@ -40,6 +40,11 @@ class GroupCommit:
         self._is_durable = True
         return await self.do_lightly(call, *args)
 
+    def do_later(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        """As `do`, but wait up to DEFER_S to share the transaction of a later call."""
+        self._is_durable = True
+        return self.defer(call, *args)
+
     def do_lightly(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """As `do`, but the disk need not be waited for: it outlives this process, perhaps not a power cut."""
         future = self._add(call, args)

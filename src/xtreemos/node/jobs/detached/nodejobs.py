@@ -6,6 +6,10 @@ final: a refusal is remembered, so that a start message that comes twice is refu
 
 Order that makes it safe: accept and note on disk, then answer the manager, then launch; note an end on disk, then report it,
 and forget it only when the manager says that it stands in the VO's log.
+
+While very short tasks of an array wait in the node's line, the node works by *slices*. The ends of some tasks and the starts of the next ones
+share a transaction, and the starts share a call to jobd. A report fetches most of a line at once, so the manager's turn and the check
+of the signature serve many tasks. Only the moments change: each step above still precedes the next one.
 """
 
 from __future__ import annotations
@@ -69,6 +73,13 @@ logger = logging.getLogger(__name__)
 
 REPORT_S_MAX = 3.0
 GATHER_S = 0.02  # ends of short jobs are reported together; one that comes alone at once
+TASK_S = 0.002
+"""About what this daemon spends on a task. If the slots free up faster, it is the bottleneck, and slices keep no task waiting."""
+SLICE_S = 0.03
+"""After the start of a slice, the next one waits so long for half of the running attempts to exit."""
+REFILL_S = 0.2
+"""After a report, the next one waits so long for the line of tasks to shrink to REFILL_SHARE of its places."""
+REFILL_SHARE = 0.25
 ANNOUNCE_S_MAX = 1.0
 LAUNCH_WAIT_S = 1.0  # so long the answer to a signal waits for the job's launch
 FENCE_LOOK_S = 1.0
@@ -164,6 +175,8 @@ class _Held:
     """Its launch has come to an end, whichever."""
     signals: dict[int, Kill] = field(default_factory=dict)
     """The signals that were acknowledged during a long launch, such as a restore, by number."""
+    resources: Resources | None = None
+    """What it asks for, once that has been worked out."""
 
     @property
     def is_with_jobd(self) -> bool:
@@ -176,6 +189,8 @@ class _Judged:
 
     record: bytes
     submission: Submission | None = None
+    name: str = ""
+    confinement: Confinement | None = None
     admitted: bool = False
 
 
@@ -258,8 +273,15 @@ class NodeJobs:
         self._recovered = asyncio.Event()
         self._held: dict[Key, _Held] = {}
         self._pending: deque[Key] = deque()
+        self._quick_ends_left = 0
+        """For how many more ends the last very short attempt counts. On a busy machine, most such tasks take longer."""
+        self._line_places = 0
+        """How long the line may be, by the last report."""
         self._wake_report = asyncio.Event()
         self._wake_launch = asyncio.Event()
+        self._has_room = asyncio.Event()
+        self._exits_left = 0
+        """So many more attempts must exit before `_has_room` is set."""
         self._tasks: asyncio.TaskGroup | None = None
         self._teller = Teller()
         self._announcing: set[asyncio.Event] = set()
@@ -400,8 +422,17 @@ class NodeJobs:
         told = self._wanted if self._wanted and not self.is_manager_silent else ()
         if not self._pending:
             return told
-        first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
-        return told if first is None else (Wanted(Request.of(first.spec).resources, len(self._pending)), *told)
+        first = next(filter(None, map(self._held.get, self._pending)), None)
+        if first is None or first.submission is None:
+            return told
+        first.resources = first.resources or Request.of(first.submission.spec).resources
+        return Wanted(first.resources, len(self._pending)), *told
+
+    @property
+    def _works_by_slices(self) -> bool:
+        """Whether the line ends with a task of an array, and one of the latest attempts was very short."""
+        last = self._held.get(self._pending[-1]) if self._quick_ends_left and self._pending else None
+        return last is not None and last.submission is not None and bool(last.submission.array)
 
     @property
     def held(self) -> Collection[Key]:
@@ -425,15 +456,20 @@ class NodeJobs:
         if held := self._held.get((job, attempt)):
             held.has_exited = True
             self._wake_launch.set()
+            self._exits_left -= 1
+            if self._exits_left <= 0:
+                self._has_room.set()
 
     async def ended(self, job: str, attempt: int, exit_: dict[str, Any], cause: Cause = Cause.EXITED) -> None:
         """An attempt ended, as jobd says; returns when that is on disk (only then may jobd forget it). May be repeated."""
         is_unseen = cause is Cause.LOST and not has_lost_data(exit_)
         why = self._why_lost(exit_.get("started_at") or math.inf) if is_unseen else str(exit_.get("reason") or "")
-        await self._record_ends([Ended(job, attempt, cause, why, exit_)])
+        is_quick = (exit_.get("ended_at") or math.inf) - (exit_.get("started_at") or 0.0) < TASK_S * self._line_places
+        self._quick_ends_left = 2 * self._line_places if is_quick else max(0, self._quick_ends_left - 1)
+        await self._record_ends([Ended(job, attempt, cause, why, exit_)], with_next_slice=self._works_by_slices)
 
-    async def _record_ends(self, ends: list[Ended]) -> None:
-        await self._commit.do(self._store.ended, ends, self._hooks.wall_at())
+    async def _record_ends(self, ends: list[Ended], *, with_next_slice: bool = False) -> None:
+        await (self._commit.do_later if with_next_slice else self._commit.do)(self._store.ended, ends, self._hooks.wall_at())
         for end in ends:
             self._held.pop((end.job, end.attempt), None)
         self.wake()
@@ -520,13 +556,13 @@ class NodeJobs:
     async def _offer(self, start: Start, judged: _Judged, submissions: dict[Key, Submission]) -> Offer:
         """Check a start: signature, the owner's word, room. What is not wanted becomes an offer with a refusal."""
         refusal: tuple[Said, str] | None = None
-        user, name, leased, ancestors = "", "", False, tuple[Ancestor, ...]()
-        confinement: Confinement | None = None
+        user, leased, ancestors = "", False, tuple[Ancestor, ...]()
         try:
             if judged.submission is None:
                 judged.submission = self._hooks.verify(judged.record)
+                judged.name, judged.confinement = short_name(judged.submission.spec.argv), Confinement.of(judged.submission.spec)
             spec = judged.submission.spec
-            user, name, ancestors, confinement = spec.user, short_name(spec.argv), spec.ancestors, Confinement.of(spec)
+            user, ancestors = spec.user, spec.ancestors
             task = _counted(_told(_task_of(judged.submission, start.job), start.ends), start.restarts)
             task = _as_last(_resuming(task) if start.resumes else task, is_last=start.is_last)
             leased = self._holds_lease(task)
@@ -552,14 +588,14 @@ class NodeJobs:
             start.attempt,
             self._vo,
             user,
-            name,
+            judged.name,
             judged.record,
             "sub",
             leased,
             refusal,
             ancestors,
             self._manager,
-            confinement=confinement,
+            confinement=judged.confinement,
         )
 
     def _holds_lease(self, submission: Submission) -> bool:
@@ -647,16 +683,25 @@ class NodeJobs:
 
     async def _launch_forever(self) -> None:
         while True:
-            if self._pending and (batch := self._next_batch()):
-                await self._launch_all(batch)
-                continue
-            self._wake_launch.clear()
-            await self._wake_launch.wait()
+            if not (self._pending and await self._launch_next()):
+                self._wake_launch.clear()
+                await self._wake_launch.wait()
 
-    def _next_batch(self) -> list[Key]:
+    async def _launch_next(self) -> bool:
+        """Launch what has a slot, and tell whether there was any."""
         capacity = self._hooks.capacity()
         free = capacity.slots - self._running_count()
-        return self._for_free_slots(free) or self._for_lent_slots(capacity, free)
+        if batch := self._for_free_slots(free):
+            self._exits_left = capacity.slots // 2
+            self._has_room.clear()
+            await self._launch_all(batch)
+            if self._works_by_slices and self._exits_left > 0:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(SLICE_S):
+                        await self._has_room.wait()
+        elif batch := self._for_lent_slots(capacity, free):
+            await self._launch_all(batch)
+        return bool(batch)
 
     def _launchable(self) -> list[Key]:
         """Return the line without the attempts that wait for the lease."""
@@ -733,6 +778,7 @@ class NodeJobs:
         pace = Pace(GATHER_S)
         while True:
             await pace.wait()
+            sent_s = asyncio.get_running_loop().time()
             self._wake_report.clear()
             if self._pending:
                 self._wake_launch.set()  # room that was kept for another VO may be free by now
@@ -746,6 +792,20 @@ class NodeJobs:
                 is_busy = self._held or self._wanted or self._has_held_room
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(model.BEAT_S if is_busy else model.IDLE_BEAT_S):
+                        await self._wake_report.wait()
+                await self._wait_for_short_line(sent_s + REFILL_S)
+
+    async def _wait_for_short_line(self, until_s: float) -> None:
+        """Wait while the node has enough tasks in its line, at most until a time of the event loop."""
+
+        def has_enough() -> bool:
+            return self._works_by_slices and len(self._pending) > REFILL_SHARE * self._line_places and not self._announcing
+
+        if has_enough():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(until_s):
+                    while has_enough():
+                        self._wake_report.clear()
                         await self._wake_report.wait()
 
     async def _report_once(self) -> bool:
@@ -805,7 +865,7 @@ class NodeJobs:
         told = self._teller.tell(*self._hooks.facts(), self._hooks.card, self._hooks.clock_s())
         capacity = self._hooks.capacity()
         slots = capacity.slots if offers else 0
-        ahead = min(slots, AHEAD_MAX)
+        ahead = self._line_places = min(slots, AHEAD_MAX)
         if slots:  # the manager counts an attempt until its end. The bound keeps an outage from piling up unsynced results
             slots += min(len(self._exited() - {(end.job, end.attempt) for end in ended}), AHEAD_MAX)
         return Report(
