@@ -110,7 +110,7 @@ def orders_of(sent):
 
 def answer_of(sent):
     (answer,) = [effect.message for effect in sent if isinstance(effect, AnswerUser)]
-    if isinstance((answer.result or {}).get("jobs"), msgspec.Raw):  # a brief listing is encoded already
+    if isinstance(answer.result, dict) and isinstance(answer.result.get("jobs"), msgspec.Raw):  # a brief listing is encoded already
         return model.decode(model.encode(answer), model.QueryReply)
     return answer
 
