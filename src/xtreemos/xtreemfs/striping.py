@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar
@@ -202,7 +201,7 @@ class StripedFile:
         self._replica = replica
         self.osds = layout.replicas[replica].osds
         self._unsynced: dict[int, str] = {}
-        self._changes: Counter[int] = Counter()
+        self._changes: dict[int, int] = {}
         """Of each column, so that what is changed while a sync is under way is left for the next."""
         self._lent: dict[int, str] = {}
         """Columns that the kernel may write by itself, so that each sync asks their OSDs, with the boot of the last one."""
@@ -311,7 +310,7 @@ class StripedFile:
         """An OSD has said so to a write that was sent in another way."""
         if not written.synced:  # an earlier unsynced change stays listed: only `sync` finds out whether it was lost
             self._unsynced.setdefault(column, written.boot)
-        self._changes[column] += 1
+        self._changes[column] = self._changes.get(column, 0) + 1
         (self.filled.add if written.length else self.filled.discard)(column)
         self.rooms[column] = written.room_bytes
         self._told(column, written)
@@ -352,7 +351,7 @@ class StripedFile:
         lost = []
         for column, written in answers:
             self._told(column, written)
-            if self._changes[column] == changes[column]:
+            if self._changes.get(column) == changes.get(column):
                 self._unsynced.pop(column, None)
             else:
                 self._unsynced[column] = written.boot

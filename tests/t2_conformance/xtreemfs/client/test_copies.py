@@ -13,7 +13,7 @@ import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.xtreemfs.client.data.copies import CopiedFile, follow
-from xtreemos.xtreemfs.client.data.osds import Parcels
+from xtreemos.xtreemfs.client.data.osds import Parcels, Part
 from xtreemos.xtreemfs.client.data.pulses import Pulses
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
@@ -124,9 +124,28 @@ class Writer:
             )  # fmt: skip
         return self.found
 
+    def post(self, at: int, data: bytes) -> asyncio.Future[None]:
+        """Write as the mount does for small pieces; the future ends as `write` would."""
+        landed = asyncio.get_running_loop().create_future()
+
+        def done(number: int) -> None:
+            landed.set_exception(FuseError(number)) if number else landed.set_result(None)
+
+        self.file.post(0, (Part(at, data, sums_of(data, at)),), partial(Rights, b"", b""), landed=landed, done=done)
+        return landed
+
+    async def write(self, at: int, data: bytes, *, posts: bool) -> None:
+        if posts and isinstance(self.file, CopiedFile):
+            await self.post(at, data)
+        else:
+            await self.file.write(at, data, partial(Rights, b"", b""))
+
     @property
     def current(self) -> list[Server]:
         return [self.servers.nodes[replica.osds[0]] for replica in self.layout.replicas]
+
+
+both_ways = pytest.mark.parametrize("posts", [False, True], ids=["in a task", "posted"])
 
 
 def now() -> float:
@@ -161,7 +180,8 @@ def test_whatever_fails_each_current_copy_has_all_that_was_acknowledged(part):
                     at, data = random.randrange(SIZE), random.randbytes(random.choice([10, 5000, 70_000]))
                     truth.extend(bytes(max(0, at + len(data) - len(truth))))
                     truth[at : at + len(data)] = data
-                    await writer.file.write(at, data, partial(Rights, b"", b""))
+                    await writer.write(at, data, posts=random.random() < 0.5)
+                    assert all(one.data[at : at + len(data)] == data for one in writer.current)
             except (FuseError, FsError):
                 return  # all copies have failed: its program hears that, and the file is fenced
             assert writer.current
@@ -171,16 +191,17 @@ def test_whatever_fails_each_current_copy_has_all_that_was_acknowledged(part):
         run_virtual(life(Random(seed)))
 
 
-def test_a_silent_server_is_given_up_after_two_seconds_and_then_at_once():
+@both_ways
+def test_a_silent_server_is_given_up_after_two_seconds_and_then_at_once(posts):
     async def scene() -> None:
         writer = Writer()
         writer.servers.nodes["n3"].answers.clear()
-        await writer.file.write(0, b"first", partial(Rights, b"", b""))
+        await writer.write(0, b"first", posts=posts)
         assert 1.9 < now() < 2.6
         assert [replica.osds for replica in writer.layout.replicas] == [("n1",), ("n2",)]
         writer.layout = Layout(3, 1 << 20, tuple(Replica((node,)) for node in NODES))  # another file on the same servers
         began = now()
-        await writer.file.write(0, b"other", partial(Rights, b"", b""))
+        await writer.write(0, b"other", posts=posts)
         assert now() - began < 0.1
         writer.servers.nodes["n3"].answers.set()
         await asyncio.sleep(1)
@@ -190,12 +211,13 @@ def test_a_silent_server_is_given_up_after_two_seconds_and_then_at_once():
     run_virtual(scene())
 
 
-def test_a_server_is_not_given_up_while_its_record_is_looked_up():
+@both_ways
+def test_a_server_is_not_given_up_while_its_record_is_looked_up(posts):
     async def scene() -> None:
         writer = Writer()
         writer.servers.unknown.add("n3")
         asyncio.get_running_loop().call_later(60, writer.servers.unknown.clear)
-        await writer.file.write(0, b"data", partial(Rights, b"", b""))
+        await writer.write(0, b"data", posts=posts)
         assert [bytes(server.data) for server in writer.current] == [b"data"] * 3
         assert not writer.pulses.silences
         await writer.pulses.close()
@@ -203,11 +225,12 @@ def test_a_server_is_not_given_up_while_its_record_is_looked_up():
     run_virtual(scene())
 
 
-def test_a_server_that_is_only_slow_has_eight_seconds():
+@both_ways
+def test_a_server_that_is_only_slow_has_eight_seconds(posts):
     async def scene(takes_s: float) -> int:
         writer = Writer()
         writer.servers.nodes["n1"].takes_s = takes_s
-        await writer.file.write(0, b"data", partial(Rights, b"", b""))
+        await writer.write(0, b"data", posts=posts)
         await writer.pulses.close()
         return len(writer.layout.replicas)
 
@@ -236,12 +259,39 @@ def test_a_read_takes_the_nearest_copy_and_after_a_moment_the_next():
     run_virtual(scene())
 
 
-def test_a_refusal_of_the_writer_strikes_out_nothing():
+@pytest.mark.parametrize("after_s", [0.1, 1.5], ids=["before it has a task", "afterwards"])
+def test_a_posted_write_that_is_abandoned_strikes_out_nothing(after_s):
+    async def scene() -> None:
+        writer = Writer()
+        writer.servers.nodes["n3"].answers.clear()
+        landed = writer.post(0, b"data")
+        await asyncio.sleep(after_s)
+        landed.cancel()
+        await asyncio.sleep(2 * CALL_S)
+        assert len(writer.layout.replicas) == 3
+        await writer.pulses.close()
+
+    run_virtual(scene())
+
+
+def test_a_sync_finds_the_loss_of_a_posted_write():
+    async def scene() -> None:
+        writer = Writer()
+        await writer.post(0, b"data")
+        writer.servers.nodes["n2"].lose_power()
+        await writer.file.sync()
+        assert [replica.osds for replica in writer.layout.replicas] == [("n1",), ("n3",)]
+
+    run_virtual(scene())
+
+
+@both_ways
+def test_a_refusal_of_the_writer_strikes_out_nothing(posts):
     async def scene() -> None:
         writer = Writer()
         writer.servers.nodes["n2"].fault = errno.ESTALE
         with pytest.raises(FuseError) as caught:
-            await writer.file.write(0, b"data", partial(Rights, b"", b""))
+            await writer.write(0, b"data", posts=posts)
         assert (caught.value.errno, len(writer.layout.replicas)) == (errno.ESTALE, 3)
         await writer.pulses.close()
 

@@ -649,3 +649,29 @@ def test_a_read_that_waited_after_a_power_cut_does_not_return_a_replica_that_was
         assert len(asked) == bool(waits_s)
 
     run_virtual(work())
+
+
+def test_a_batch_of_replicated_files_costs_one_task_for_each_osd_and_one_timer(monkeypatch):
+    async def scene() -> None:
+        osd, lease = LateOsd(), Lease()
+        lease.strike = Mock(side_effect=AssertionError("no replica fails"))
+        store = Limits(osd, lease, Ledger())
+        batch = [file_of(store, 1 + number) for number in range(50)]
+        for data in batch:
+            data.inode.layout = Layout(1, 1 << 20, (Replica(("n1",)), Replica(("n2",))))
+            data.write(0, bytes(100_000 if data is batch[0] else 5))
+        osd.reached.set()
+        loop = asyncio.get_running_loop()
+        tasks, timers = Mock(wraps=loop.create_task), Mock(wraps=loop.call_later)
+        with monkeypatch.context() as patched:
+            patched.setattr(loop, "create_task", tasks)
+            patched.setattr(loop, "call_later", timers)
+            for data in batch:
+                data.pump(full_only=False)
+            await batch[-1].flush()
+        assert (tasks.call_count, timers.call_count) == (2, 1)
+        assert [len(message) for message in osd.messages] == [50, 50]
+        assert not store.dirty_bytes
+        assert all(data.is_unsynced for data in batch)
+
+    run_virtual(scene())

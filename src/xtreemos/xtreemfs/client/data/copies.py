@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, Literal, Protocol, TypeVar
 
 import msgspec
 
-from xtreemos.xtreemfs.client.data.osds import Parcels, Part
+from xtreemos.xtreemfs.client.data.osds import Outcome, Parcel, Parcels, Part
 from xtreemos.xtreemfs.client.data.pulses import TICK_S, Pulses
 from xtreemos.xtreemfs.client.session.connection import patient
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.slow import OVERDUE
 from xtreemos.xtreemfs.model import SUM_BYTES, Layout, Piece
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.striping import REQUEST_BYTES, Buffer, Decode, OsdConnections, RightsNow, StripedFile
@@ -27,6 +28,9 @@ T = TypeVar("T")
 LATE_S: Final = 0.4  # a read that had no answer so long is made at the next copy, too
 SLOW_TICKS: Final = 32
 """A server that is there, but has not done what another one did so long ago (8 s), is given up for this file."""
+QUIET_TICKS: Final = 4
+"""A small write waits so long for a late copy without a task of its own. `SLOW_TICKS` are counted from then."""
+LAYOUTS_MAX: Final = 256  # whose copies are remembered; the files of one block of inode numbers share a layout
 FAULTS: Final = frozenset(
     {errno.EIO, errno.EROFS, errno.ENOSPC, errno.EFBIG, errno.EBADMSG, errno.ETIMEDOUT, errno.EHOSTUNREACH, LOST}
 )
@@ -66,6 +70,111 @@ def judge(errors: Sequence[int]) -> Judgement:
     return Judgement(failed)
 
 
+Answers = Mapping[StripedFile, asyncio.Future[None]]
+"""For each copy, the end of a request that is under way."""
+
+
+class Posting:
+    """A small write on its way to all copies. Nearly always each copy answers in time, which takes no task and a share of one timer.
+
+    It judges nothing. If a copy fails, falls silent or is late, a task runs `supervise` with the requests that are under way.
+
+    Args:
+        landed: cancelling it ends the wait, and `done` is not called. It gets the exception of an internal error.
+        done: is called with 0 when all current copies have the bytes, or with an errno.
+    """
+
+    __slots__ = (
+        "_answers",
+        "_column",
+        "_copies",
+        "_done",
+        "_errors",
+        "_landed",
+        "_pulses",
+        "_supervise",
+        "_task",
+        "_tick",
+        "_ticks",
+    )
+
+    def __init__(
+        self,
+        copies: Sequence[StripedFile],
+        column: int,
+        pulses: Pulses,
+        *,
+        supervise: Callable[[Answers], Awaitable[None]],
+        landed: asyncio.Future[None],
+        done: Callable[[int], None],
+    ) -> None:
+        self._copies, self._column, self._pulses = copies, column, pulses
+        self._supervise, self._landed, self._done = supervise, landed, done
+        self._errors: dict[StripedFile, int] = {}
+        """Of the copies that have answered: 0, or an errno."""
+        self._answers: Answers = {}
+        self._task: asyncio.Task[None] | None = None
+        self._ticks = 0
+        self._tick = pulses.after_tick(self._on_tick)
+
+    def on_answer(self, copy: StripedFile, outcome: Outcome) -> None:
+        """Take the answer of one copy, unless that was given up."""
+        answer = self._answers.get(copy)
+        if self._landed.done() or (answer is not None and answer.done()):
+            return
+        if isinstance(outcome, int):
+            self._errors[copy] = outcome
+        else:
+            self._errors[copy] = 0
+            copy.took(self._column, outcome)
+        if answer is not None:
+            _settle(answer, self._errors[copy])
+        elif self._errors[copy]:
+            self.escalate()
+        elif self._task is None and len(self._errors) == len(self._copies):
+            self._tick.discard(self._on_tick)
+            self._done(0)
+
+    def _on_tick(self) -> None:
+        if self._landed.done():
+            return
+        late = {osd for copy in self._copies if copy not in self._errors for osd in copy.osds}
+        self._pulses.doubt(late)
+        self._ticks += bool(self._errors)  # as in `CopiedFile._outcomes`, no copy is slow before another has answered
+        if self._ticks >= QUIET_TICKS or self._pulses.are_silent(late):
+            self.escalate()
+        else:
+            self._tick = self._pulses.after_tick(self._on_tick)
+
+    def escalate(self) -> None:
+        """Start the task, if there is none yet."""
+        if self._task is None:
+            self._tick.discard(self._on_tick)
+            task = self._task = asyncio.ensure_future(self._run())
+            self._landed.add_done_callback(lambda _landed: task.cancel(OVERDUE))
+
+    async def _run(self) -> None:
+        self._answers = {copy: asyncio.get_running_loop().create_future() for copy in self._copies}
+        for copy, number in self._errors.items():
+            _settle(self._answers[copy], number)
+        try:
+            await self._supervise(self._answers)
+        except FuseError as failure:
+            self._done(failure.errno)
+        except Exception as error:  # noqa: BLE001  # the owner of `landed` reports it
+            if not self._landed.done():
+                self._landed.set_exception(error)
+        else:
+            self._done(0)
+
+
+def _settle(answer: asyncio.Future[None], number: int) -> None:
+    if number:
+        answer.set_exception(FuseError(number))
+    else:
+        answer.set_result(None)
+
+
 class CopiedFile:
     """As a `StripedFile`, which each copy is. `strike`: see there; `distance` of an OSD: the nearest copy is read first."""
 
@@ -86,13 +195,17 @@ class CopiedFile:
         self._pulses, self._strike = pulses, strike
         self._asked = self.copies[0]
         """Whose lengths and blocks are told."""
-        self._nearest = sorted(self.copies, key=lambda copy: max(map(distance, copy.osds)))
-        self.osds = tuple(osd for copy in copies for osd in copy.osds)
+        self._distance = distance
+        self.osds = tuple([osd for copy in copies for osd in copy.osds])
         self.width = self._asked.width
         self.waits = 0
         """How often a read has waited for the MRC to compare the copies after a power cut."""
         self.refusing: Collection[tuple[str, ...]] = ()
         """The OSDs of the replicas that have failed an operation which still waits for a silent replica."""
+
+    @cached_property
+    def _nearest(self) -> list[StripedFile]:
+        return sorted(self.copies, key=lambda copy: max(map(self._distance, copy.osds)))
 
     # -- what the OSDs have said -----------------------------------------------------------------------------------------
 
@@ -252,8 +365,38 @@ class CopiedFile:
         else:
             await self.patch(piece.column, (Part(piece.at, data, sums_of(data, piece.at)),), rights)
 
-    async def patch(self, column: int, parts: tuple[Part, ...], rights: RightsNow, *, sync: bool = False) -> None:
-        """Write parts of one column: to each copy with what else goes to its OSD, or (one that is large, and has to be sent) by itself."""
+    def post(
+        self,
+        column: int,
+        parts: tuple[Part, ...],
+        rights: RightsNow,
+        *,
+        landed: asyncio.Future[None],
+        done: Callable[[int], None],
+        sync: bool = False,
+    ) -> None:
+        """Begin a `patch` of small parts. For `landed` and `done` see `Posting`."""
+        has_silent = self._pulses.are_silent(self.osds)  # then `patch` decides where to send
+
+        def supervise(begun: Answers) -> Awaitable[None]:
+            return self.patch(column, parts, rights, sync=sync, begun=None if has_silent else begun)
+
+        posting = Posting(self.copies, column, self._pulses, supervise=supervise, landed=landed, done=done)
+        if has_silent:
+            posting.escalate()
+            return
+        for copy in self.copies:
+            self._parcels.send(
+                copy.osds[column], self._volume, Parcel(column, parts, rights, partial(posting.on_answer, copy), sync)
+            )
+
+    async def patch(
+        self, column: int, parts: tuple[Part, ...], rights: RightsNow, *, sync: bool = False, begun: Answers | None = None
+    ) -> None:
+        """Write parts of one column: to each copy with what else goes to its OSD, or (one that is large, and has to be sent) by itself.
+
+        `begun`: the first try was made already.
+        """
         (first, *more) = parts
 
         async def send(copy: StripedFile) -> None:
@@ -263,7 +406,7 @@ class CopiedFile:
             else:
                 await copy.put(Piece(osd, column, 0, first.at, len(first.data)), first.data, first.sums, rights)
 
-        await self._tell(send)
+        await self._tell(send, begun=begun)
 
     async def truncate(self, size: int) -> None:
         await self._tell(lambda copy: copy.truncate(size))
@@ -294,9 +437,11 @@ class CopiedFile:
         for copy in self.copies:
             copy.forget_loss()
 
-    async def _tell(self, work: Callable[[StripedFile], Coroutine[Any, Any, None]], *, has_written: bool = True) -> None:
+    async def _tell(
+        self, work: Callable[[StripedFile], Coroutine[Any, Any, None]], *, has_written: bool = True, begun: Answers | None = None
+    ) -> None:
         """Have something done to all copies; those that fail are struck out before this returns. Raises what is no copy's fault, or what all have failed with."""
-        found = await self._outcomes(work, self.copies, is_done=False)
+        found = await self._outcomes(work, self.copies, is_done=False, begun=begun)
         while True:
             errors = [found[copy] for copy in self.copies]
             judgement = judge([error.errno if error is not None else 0 for error in errors])
@@ -323,13 +468,20 @@ class CopiedFile:
             found |= await self._outcomes(work, left or failed, is_done=not left)
 
     async def _outcomes(
-        self, work: Callable[[StripedFile], Coroutine[Any, Any, None]], copies: Sequence[StripedFile], *, is_done: bool
+        self,
+        work: Callable[[StripedFile], Coroutine[Any, Any, None]],
+        copies: Sequence[StripedFile],
+        *,
+        is_done: bool,
+        begun: Answers | None = None,
     ) -> dict[StripedFile, FuseError | FsError | None]:
         """Have copies do something; return what each has failed with, None if it is done. `is_done`: another copy has done it.
 
         Silent and slow copies get ETIMEDOUT, but only once one copy has done the work, or has refused the writer.
         """
-        tasks = {copy: asyncio.ensure_future(work(copy)) for copy in copies if not self._pulses.are_silent(copy.osds)}
+        tasks = dict(
+            begun or {copy: asyncio.ensure_future(work(copy)) for copy in copies if not self._pulses.are_silent(copy.osds)}
+        )
         ticks = 0
         try:
             while True:
@@ -363,17 +515,17 @@ class CopiedFile:
         return [copy for copy in failed if any(replica.osds == copy.osds for replica in layout.replicas)]
 
 
-def _is_decisive(task: asyncio.Task[None]) -> bool:
+def _is_decisive(task: asyncio.Future[None]) -> bool:
     """Whether a copy has done its work, or has refused it for a reason that holds for all copies."""
     return task.done() and ((error := _error_of(task)) is None or error.errno not in FAULTS)
 
 
-async def _ended(tasks: Collection[asyncio.Task[Any]], within_s: float, *, count: int) -> None:
+async def _ended(tasks: Collection[asyncio.Future[Any]], within_s: float, *, count: int) -> None:
     """Return when so many of these have ended, or after that time. As `asyncio.wait` at half the price, which every request for a file pays."""
     loop, left = asyncio.get_running_loop(), count
     over: asyncio.Future[None] = loop.create_future()
 
-    def end(task: asyncio.Task[Any] | None = None) -> None:
+    def end(task: asyncio.Future[Any] | None = None) -> None:
         nonlocal left
         left -= 1
         if (left <= 0 or task is None) and not over.done():
@@ -398,12 +550,17 @@ def _error_of(task: asyncio.Future[Any]) -> FuseError | FsError | None:
     raise error
 
 
+@lru_cache(LAYOUTS_MAX)
+def _each_alone(layout: Layout) -> tuple[Layout, ...]:
+    return tuple([msgspec.structs.replace(layout, replicas=(replica,)) for replica in layout.replicas])
+
+
 def follow(before: StripedFile | CopiedFile | None, osds: OsdConnections, layout: Layout, rights: RightsNow) -> list[StripedFile]:
     """Return the copies of a layout. Those that were there before know what of them is not synced."""
-    known = {
-        copy.osds: copy for copy in (before.copies if isinstance(before, CopiedFile) else [before] if before is not None else [])
-    }
-    alone = [msgspec.structs.replace(layout, replicas=(replica,)) for replica in layout.replicas]
+    alone = _each_alone(layout)
+    if before is None:
+        return [StripedFile(osds, one, rights) for one in alone]
+    known = {copy.osds: copy for copy in (before.copies if isinstance(before, CopiedFile) else [before])}
     copies = [known.get(one.replicas[0].osds) or StripedFile(osds, one, rights) for one in alone]
     for copy, one in zip(copies, alone, strict=True):
         copy.follow(one)

@@ -98,7 +98,7 @@ class DirtyFile:
     @property
     def cost_bytes(self) -> int:
         """What it costs to hold: small pieces cost more than their bytes."""
-        return self.total_bytes + EXTENT_COST_BYTES * (self.waiting_count + len(self.flying))
+        return self.waiting_bytes + self.flying_bytes + EXTENT_COST_BYTES * (self.waiting_count + len(self.flying))
 
     def __bool__(self) -> bool:
         return bool(self.waiting_bytes or self.flying_bytes)
@@ -119,23 +119,27 @@ class DirtyFile:
 
     def write(self, offset: int, data: Buffer) -> bool:
         """Take bytes written at `offset` (>= 0). Return whether a bucket is full now, so worth sending."""
-        view = memoryview(data)
+        rest = memoryview(data)
         full = False
-        at = 0
-        while at < len(view):
-            index, inside = divmod(offset + at, self.bucket_bytes)
-            part = view[at : at + self.bucket_bytes - inside]
-            full |= self._write_in(index, offset + at, part)
-            at += len(part)
+        while rest:
+            room = self.bucket_bytes - offset % self.bucket_bytes
+            full |= self._write_in(offset // self.bucket_bytes, offset, rest[:room])
+            rest, offset = rest[room:], offset + room
         return full
 
     def _write_in(self, index: int, start: int, data: memoryview) -> bool:
         extents = self._buckets.setdefault(index, [])
-        end = start + len(data)
-        if extents and extents[-1].end == start and len(data) < KEEP_BYTES:  # the usual case: going on where the last one ended
-            self.waiting_bytes += len(data)
+        length = len(data)
+        end = start + length
+        if not extents:  # as in each new file
+            extents.append(Extent(start, data if length >= KEEP_BYTES else bytearray(data), self._mark))
+            self.waiting_count += 1
+            self.waiting_bytes += length
+            return length == self.bucket_bytes
+        if extents[-1].end == start and length < KEEP_BYTES:  # the usual case: going on where the last one ended
+            self.waiting_bytes += length
             extents[-1].owned().extend(data)
-            return len(extents[-1].data) == self.bucket_bytes
+            return end - extents[-1].start == self.bucket_bytes
         first = bisect_left(extents, start, key=lambda e: e.end)
         last = first
         while last < len(extents) and extents[last].start <= end:

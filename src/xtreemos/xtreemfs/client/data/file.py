@@ -27,14 +27,14 @@ from xtreemos.xtreemfs.client.data.copies import FAULTS, CopiedFile, follow
 from xtreemos.xtreemfs.client.data.dirty import Buffer, DirtyFile, Extent
 from xtreemos.xtreemfs.client.data.encrypted import BUCKET_BYTES, EncryptedFile, opened, stored_range
 from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
-from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
+from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, Outcome, Parcel, Part, parts_max_if_sent
 from xtreemos.xtreemfs.client.session.connection import unless, within
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.slow import OVERDUE
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, PLAIN_BYTES, Layout, volume_of
 from xtreemos.xtreemfs.osd.blocks import sums_of
-from xtreemos.xtreemfs.protocol import OsdWritten, Rights
+from xtreemos.xtreemfs.protocol import Rights
 from xtreemos.xtreemfs.protocol_ahead import SMALL_FILE_BYTES
 from xtreemos.xtreemfs.striping import Decode, StripedFile
 
@@ -618,24 +618,21 @@ class FileData(FileReader):
             self._expect_piece(asyncio.ensure_future(self._send_encrypted(encrypted, extent, sync=sync)))
 
     def _send_plain(self, taken: list[Extent], *, sync: bool) -> None:
-        posted: dict[tuple[str, int, int], list[tuple[int, Extent]]] = {}
+        posted: dict[tuple[int, int], list[tuple[int, Extent]]] = {}
         striped = self.striped
         for extent in taken:
             piece = striped.piece(extent.start, len(extent.data))
             if piece is None or not (most := PARTS_MAX if sync else self._parts_max(striped, piece.osd, extent.data)):
                 self._expect_piece(asyncio.ensure_future(self._send(extent)))
             else:
-                posted.setdefault((piece.osd, piece.column, most), []).append((piece.at, extent))
-        for (osd, column, most), rows in posted.items():
+                posted.setdefault((piece.column, most), []).append((piece.at, extent))
+        for (column, most), rows in posted.items():
             for at in range(0, len(rows), most):
-                if isinstance(striped, CopiedFile):
-                    self._expect_piece(asyncio.ensure_future(self._send_together(striped, column, rows[at : at + most], sync=sync)))
-                else:
-                    self._post(striped, osd, column, rows[at : at + most], sync=sync)
+                self._post(striped, column, rows[at : at + most], sync=sync)
 
     def _parts_max(self, striped: StripedFile | CopiedFile, osd: str, data: Buffer) -> int:
         if isinstance(striped, CopiedFile):  # large ones may be shown to the OSD of one copy, and are sent to the others
-            return PARTS_MAX if len(data) <= SMALL_BYTES else 0
+            return parts_max_if_sent(data)
         return self._store.parcels.parts_max(osd, data)
 
     def _expect(self, sent: asyncio.Future[None]) -> None:
@@ -708,30 +705,41 @@ class FileData(FileReader):
         capability = self.inode.capabilities.get("w")
         return capability[1].epoch if capability else 0
 
-    def _post(self, striped: StripedFile, osd: str, column: int, rows: list[tuple[int, Extent]], *, sync: bool) -> None:
+    def _post(self, striped: StripedFile | CopiedFile, column: int, rows: list[tuple[int, Extent]], *, sync: bool) -> None:
         """Send pieces (place in the column, extent) with those of other files. They land, or are given up, together."""
         epoch = self._epoch()
         extents = [extent for _at, extent in rows]
         landed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def done(outcome: Outcome) -> None:
+        def done(number: int) -> None:
             if landed.cancelled():
                 return
             try:
-                if isinstance(outcome, OsdWritten):
-                    striped.took(column, outcome)
-                    self._arrived(max(extent.end for extent in extents))
+                if not number:
+                    self._arrived(max([extent.end for extent in extents]))
                 elif extents[0] in self.dirty.flying:
-                    self._refused(extents, outcome, epoch)
+                    self._refused(extents, number, epoch)
                 landed.set_result(None)
             except Exception as error:  # noqa: BLE001  # `_sent` tells; else nobody in this message would be answered
                 landed.set_exception(error)
             finally:
-                self._land(extents, written=isinstance(outcome, OsdWritten))
+                self._land(extents, written=not number)
 
         self._expect_piece(landed)
-        parts = tuple(Part(at, extent.data, sums_of(extent.data, at)) for at, extent in rows)
-        self._store.parcels.send(osd, volume_of(self.inode.ino), Parcel(column, parts, partial(self._rights_for, extents[0]), done, sync))
+        parts = tuple([Part(at, extent.data, sums_of(extent.data, at)) for at, extent in rows])
+        rights = partial(self._rights_for, extents[0])
+        if isinstance(striped, CopiedFile):
+            striped.post(column, parts, rights, landed=landed, done=done, sync=sync)
+            return
+
+        def answered(outcome: Outcome) -> None:
+            if isinstance(outcome, int):
+                done(outcome)
+            elif not landed.cancelled():
+                striped.took(column, outcome)
+                done(0)
+
+        self._store.parcels.send(striped.osds[column], volume_of(self.inode.ino), Parcel(column, parts, rights, answered, sync))
 
     async def _send(self, extent: Extent) -> None:
         async with self._store.flying[frozenset(self.osds)]:
@@ -748,11 +756,6 @@ class FileData(FileReader):
                 encrypted.note_landed(extent.start, len(extent.data))
 
         await self._landing([extent], send())
-
-    async def _send_together(self, striped: CopiedFile, column: int, rows: list[tuple[int, Extent]], *, sync: bool) -> None:
-        parts = tuple(Part(at, extent.data, sums_of(extent.data, at)) for at, extent in rows)
-        extents = [extent for _at, extent in rows]
-        await self._landing(extents, striped.patch(column, parts, partial(self._rights_for, extents[0]), sync=sync))
 
     async def _landing(self, extents: list[Extent], sent: Awaitable[None]) -> None:
         """Pieces are sent together: they land, or are given up."""

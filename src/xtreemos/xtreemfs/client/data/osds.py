@@ -116,6 +116,13 @@ class Parcel(NamedTuple):
         return sum(min(len(part.data), MESSAGE_BYTES // SHOWN_PARTS_MAX) for part in self.parts)
 
 
+def parts_max_if_sent(data: Buffer) -> int:
+    """As `Parcels.parts_max`, for any OSD: the bytes travel in the message."""
+    if len(data) <= SMALL_BYTES:
+        return PARTS_MAX
+    return SHOWN_PARTS_MAX if len(data) <= SMALL_FILE_BYTES else 0
+
+
 class _NotShown(Exception):  # not an error of ours: they have to be sent
     """The OSD cannot see these bytes any more: there is a new connection."""
 
@@ -156,9 +163,7 @@ class Parcels:
 
     def parts_max(self, osd: str, data: Buffer) -> int:
         """Return how many parts like this one a parcel may have; 0: it goes alone."""
-        if len(data) <= SMALL_BYTES:
-            return PARTS_MAX
-        return SHOWN_PARTS_MAX if len(data) <= SMALL_FILE_BYTES or self._osds.shown(osd, data) is not None else 0
+        return parts_max_if_sent(data) or (0 if self._osds.shown(osd, data) is None else SHOWN_PARTS_MAX)
 
     def send(self, osd: str, volume: int, parcel: Parcel) -> None:
         """Have a parcel go to the OSD on a node, together with what else of the volume is sent in this moment."""

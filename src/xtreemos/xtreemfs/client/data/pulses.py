@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from xtreemos.foundation.cancelling import cancel_all
@@ -22,7 +22,39 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 0.25
 SILENT_TICKS: Final = 7
 """A server that does not answer a question for so long is silent: 2 s after something else was asked of it, for that has a tick first."""
+SHARED_S: Final = 0.02
+"""Requests that begin within this time share a timer."""
 _NO_ANSWER: Final = {errno.ETIMEDOUT, errno.EHOSTUNREACH}
+
+
+class Tick:
+    """One timer of `TICK_S` for the requests of a batch. It is cancelled when the last of them is answered."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._open_until_s = self._loop.time() + SHARED_S
+        self._timer = self._loop.call_later(TICK_S, self._ring)
+        self._callbacks: dict[Callable[[], None], None] = {}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a request that begins now may share it."""
+        return bool(self._callbacks) and self._loop.time() < self._open_until_s
+
+    def add(self, callback: Callable[[], None]) -> None:
+        """Have a function called at the tick."""
+        self._callbacks[callback] = None
+
+    def discard(self, callback: Callable[[], None]) -> None:
+        """Do not call it after all."""
+        self._callbacks.pop(callback, None)
+        if not self._callbacks:
+            self._timer.cancel()
+
+    def _ring(self) -> None:
+        callbacks, self._callbacks = self._callbacks, {}
+        for callback in callbacks:
+            callback()
 
 
 class Pulses:
@@ -34,8 +66,16 @@ class Pulses:
         """Of nodes whose OSDs did not answer in time, until they answer a question."""
         self._silent: set[str] = set()
         self._left: set[asyncio.Future[Any]] = set()
+        self._tick: Tick | None = None
         self.silences = 0
         """How often an OSD has fallen silent."""
+
+    def after_tick(self, callback: Callable[[], None]) -> Tick:
+        """Have a function called in `TICK_S`, unless it is discarded from the returned timer."""
+        if self._tick is None or not self._tick.is_open:
+            self._tick = Tick()
+        self._tick.add(callback)
+        return self._tick
 
     def doubt(self, nodes: Collection[str]) -> None:
         """Something asked of these OSDs takes long: find out whether they are there."""
