@@ -22,6 +22,7 @@ from xtreemos.xtreemfs.lease.holder_model import (
     Connected,
     Cut,
     Departed,
+    Dirtied,
     Effect,
     End,
     Event,
@@ -86,7 +87,7 @@ class Holder:
             Cleaned: self._on_cleaned, Pin: self._on_pin, Opening: self._on_opening, Through: self._on_through, Give: self._on_give, Stale: self._on_stale,
             Connected: self._on_connected, Rest: self._on_rest, Cut: self._on_cut, Opened: self._on_opened, RenewAnswered: self._on_renew_answered,
             SessionOver: self._on_session_over, Vanished: self._on_vanished, Tick: self._on_tick, Unparked: self._on_unparked,
-            Departed: self._on_departed, Brought: self._on_brought,
+            Departed: self._on_departed, Brought: self._on_brought, Dirtied: self._on_dirtied,
         }  # fmt: skip
 
     def on(self, event: Event, now_s: float) -> list[Effect]:
@@ -104,7 +105,8 @@ class Holder:
         held = self._held.get(ino)
         if held is None or not (self._standing and now_s < self._until_s and held.covers(level)):
             return False
-        note_served(held, level)
+        if held.job is not None:
+            note_served(held, level)
         if level == WRITE:
             held.used_s = now_s
         return True
@@ -613,6 +615,13 @@ class Holder:
         self._advance(held)
         self._resume(held)
         self._drop_idle(held)
+
+    def _on_dirtied(self, event: Dirtied) -> None:
+        held = self._held.get(event.ino)
+        if held is not None and held.level == WRITE:
+            held.dirty = True
+        else:
+            self._out.append(FailDirty(event.ino))
 
     def _on_cleaned(self, event: Cleaned) -> None:
         held = self._held.get(event.ino)

@@ -93,6 +93,12 @@ class Released(Event, frozen=True):
     ino: int
 
 
+class Dirtied(Event, frozen=True):
+    """Something is left unwritten by a change that takes one step, in which `Holder.can` has allowed WRITE. It stands for Begin and End."""
+
+    ino: int
+
+
 class Cleaned(Event, frozen=True):
     """The driver wrote by itself (fsync, back-pressure) all that was unwritten in the inode, and has been answered."""
 

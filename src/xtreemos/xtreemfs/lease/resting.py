@@ -57,14 +57,18 @@ class Resting:
         self._due: dict[int, float] = {}
         """Inode -> when to look, the next one first."""
         self._next_s = -math.inf
+        self._first_s = math.inf
+        """The first value of `_due`. The holder asks for it after each event."""
 
     def add(self, ino: int, now_s: float) -> None:
         """It was given to WRITE."""
+        if not self._due:
+            self._first_s = now_s + LOOK_S
         self._due.setdefault(ino, now_s + LOOK_S)
 
     def next_look(self) -> float:
         """Tell when `look` is due."""
-        return max(self._next_s, next(iter(self._due.values()))) if self._due else math.inf
+        return max(self._next_s, self._first_s)
 
     def look(self, now_s: float, used_s: Callable[[int], float | None]) -> tuple[int, ...]:
         """Return those that have not been used for IDLE_S. `used_s`: when WRITE of an inode was used last; None if it is not held any more."""
@@ -81,6 +85,7 @@ class Resting:
                 self._due[ino] = now_s + LOOK_S
                 if used <= now_s - IDLE_S:
                     idle.append(ino)
-        if next(iter(self._due.values()), math.inf) > now_s:
+        self._first_s = next(iter(self._due.values()), math.inf)
+        if self._first_s > now_s:
             self._next_s = now_s + GATHER_S
         return tuple(idle)

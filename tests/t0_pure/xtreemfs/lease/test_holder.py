@@ -10,6 +10,7 @@ from xtreemos.xtreemfs.lease.holder_model import (
     Cleaned,
     Connected,
     Cut,
+    Dirtied,
     End,
     Fail,
     FailDirty,
@@ -505,6 +506,27 @@ def test_what_the_driver_wrote_by_itself_is_not_flushed_again():
     client.dirty()
     client(Cleaned(F))
     assert client(Recalled(5, F, NONE)) == [Invalidate(F, NONE)]
+
+
+def test_a_change_of_one_step_is_flushed_before_the_lease_goes_back():
+    client = Driver()
+    client.grant(WRITE, 1)
+    assert client(Dirtied(F)) == []
+    assert client(Recalled(5, F, NONE)) == [Flush(F)]
+
+
+def test_a_change_of_one_step_during_a_recall_is_flushed_too():
+    client = Driver()
+    client.grant(WRITE, 1)
+    assert client(Recalled(5, F, NONE)) == [Invalidate(F, NONE)]
+    assert client(Dirtied(F)) == []
+    assert client(Invalidated(F)) == [Flush(F)]
+
+
+def test_a_change_of_one_step_without_the_lease_is_void():
+    client = Driver()
+    client.grant(READ)
+    assert client(Dirtied(F)) == [FailDirty(F)]
 
 
 def test_an_inode_that_vanished_is_forgotten_unless_something_happens_with_it():

@@ -347,16 +347,9 @@ class AheadRules:
         actor = self.actor(q)
         return actor is not None and (actor.root or actor.uid == inode.attr.uid)
 
-    def mark(self, folder: Inode, q: m.Request) -> bool:
+    def mark(self, folder: Inode) -> bool:
         """Have the lease's holder know that something is to be told before the directory is given back. False: it is on its way already."""
-        if not folder.dirty_told:
-            op = self._session.begin(folder.ino, Level.WRITE, q)
-            if op.go is None:
-                self._session.cancel(op)
-                return False
-            folder.mark_dirty()
-            self._session.end(op, dirty=True)
-        return True
+        return folder.dirty_told or self._session.may_change(folder)
 
     def note_names(self, folder: Inode, now_ns: int, links: int = 0) -> None:
         """Names of a directory were changed here; it has so many folders more."""
@@ -450,7 +443,7 @@ class AheadRules:
         folder, inode = self.open_folder(ino, q), self._named(ino, name)
         if folder is None or inode is None or inode.attr.is_dir != directory or (directory and not inode.names.is_empty):
             return False
-        if not self._may_take(folder, inode, q) or not self.mark(folder, q):
+        if not self._may_take(folder, inode, q) or not self.mark(folder):
             return False
         self._files_due = min(self._files_due + DUE_EACH, DUE_MAX)
         is_shown = folder.names.own is not None and folder.names.own.was_shown(name)
@@ -534,7 +527,7 @@ class AheadRules:
         if inode is None or inode.attr.is_dir or not 0 < inode.attr.nlink < LINKS_MAX or not self._is_ours(inode):
             return None
         folder = self.open_folder(ino, q)
-        if folder is None or folder.names.find(q.name) != 0 or not self.mark(folder, q):
+        if folder is None or folder.names.find(q.name) != 0 or not self.mark(folder):
             return None
         now = self._clock.now_ns(folder.ctime_ns, inode.ctime_ns)
         self._alter(inode, now, inode.attr.nlink + 1)
@@ -561,7 +554,7 @@ class AheadRules:
             return False  # see `names.Renames`
         if replaced is not None and replaced.data is not None and replaced.data.dirty:
             return False  # if we die before this is told, the old one must be whole
-        if not self.mark(folder, q) or not self.mark(new_folder, q):
+        if not self.mark(folder) or not self.mark(new_folder):
             return False
         now = self._clock.now_ns(*(one.ctime_ns for one in (folder, new_folder, inode, replaced) if one is not None))
         self._alter(inode, now, inode.attr.nlink)
@@ -593,7 +586,7 @@ class AheadRules:
         new = self._attr_of(folder, default, actor, mode, umask, now, len(link))
         if new is None:
             return None
-        taken = self.reserve.take(volume_of(ino), actor) if self.mark(folder, q) else None
+        taken = self.reserve.take(volume_of(ino), actor) if self.mark(folder) else None
         if taken is None:  # there are no numbers, or they are old, or for others
             self.reserve.consider(ino, q)
             return None

@@ -275,6 +275,15 @@ class Session:
         self.note_use()
         return self.holder.can(ino, level, now_s())
 
+    def may_change(self, inode: Inode) -> bool:
+        """Whether an inode may be changed in this very step. If so, the holder knows that it must be flushed before its lease goes back."""
+        if not self.can(inode.ino, Level.WRITE) or (self.link.moved and self.link.has_left(inode.ino)):
+            return False
+        if not inode.dirty_told:
+            inode.mark_dirty()
+            self.feed(h.Dirtied(inode.ino))
+        return True
+
     def note_use(self) -> None:
         """Keep the session from lapsing as an unused one."""
         if self.dormancy.use():
