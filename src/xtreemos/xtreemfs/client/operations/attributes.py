@@ -289,15 +289,11 @@ class Attrs:
             return False  # the protocol has no words for times before 1970 here
         if session.principals.number("u", q.uid) != inode.attr.uid or not session.is_known(inode.attr):
             return False  # what the kernel let pass by a right that we do not know is for the MRC to judge
-        op = session.begin(ino, Level.WRITE, q)
-        if op.go is None or op.go.direct:
-            session.cancel(op)
+        if not session.may_change(inode):
             return False
-        inode.mark_dirty()
         client.stakes.changed(q.pid, ino)
         now = session.clock.now_ns(inode.ctime_ns)
         inode.set_times(now if q.atime_now else q.atime_ns, now if q.mtime_now else q.mtime_ns, now)
-        session.end(op, dirty=True)
         if not inode.opened.handles:
             client.updates.later(inode)
         return True
