@@ -149,7 +149,9 @@ async def watch_unwritten(client: Client) -> None:
     removed_since: dict[FileData, float] = {}
     while True:
         await asyncio.sleep(STALLED_S)
-        outages = {data: client.outages.of(data.inode.ino) for data in client.unwritten()}
+        unwritten = client.unwritten()
+        is_any_stalled = bool(unwritten) and any(link.stalled_s > RELOCATE_S for link in client.osds.links().values())
+        outages = {data: client.outages.of(data.inode.ino, needs_osds=is_any_stalled) for data in unwritten}
         removed_since = {data: removed_since.get(data, loop.time()) for data, outage in outages.items() if outage.is_final}
         for data, outage in outages.items():
             if outage.is_final and loop.time() - removed_since[data] >= DEADLINE_S:
