@@ -6,16 +6,19 @@ import asyncio
 import errno
 import os
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import astuple
 
 from kits.mount import PEOPLE, answer, with_mount
 from kits.mrc import run, until
-from xtreemos.xtreemfs.client import pace
+from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.xtreemfs.client import mount, pace
 from xtreemos.xtreemfs.client.session import outbox
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease.holder_model import Dirtied
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.protocol import OsdWrites, OsdWritten
 from xtreemos.xtreemfs.striping import Answer
@@ -81,6 +84,86 @@ def test_a_new_file_is_one_commit_beside_its_bytes(tmp_path, syncs_with_write):
             assert await write_and_sync(ops, inode, fh) == (1, 0)
             assert asked == (["osd.writes"] if syncs_with_write else ["osd.writes", "osd.sync"])
             assert (inode.attr.size, inode.changed) == (4, 0)
+
+        await with_current_osds(grid, write)
+
+    run(tmp_path, work)
+
+
+async def wait_until_due(ops, inode):
+    """Return when the timer of a new file's Create has run."""
+    due_s = ops.client.session_of(inode.ino).outbox.ahead.find(inode.ino).what.due_s
+    await until(lambda: asyncio.get_running_loop().time() > due_s + outbox.SINGLE_S)
+
+
+def test_a_slow_program_gets_one_commit_too_and_a_close_ends_the_wait_for_its_fsync(tmp_path, monkeypatch):
+    monkeypatch.setattr(outbox, "POSTPONE_S", 600.0)
+    monkeypatch.setattr(pace, "STREAM_LEVEL", pace.LEVEL_MAX)
+
+    async def work(grid):
+        async def write(ops, root):
+            answer_as_osds(ops, lambda _node: asyncio.sleep(0))
+            inode, fh = await create_unsent(ops, root)
+            await wait_until_due(ops, inode)
+            assert await write_and_sync(ops, inode, fh) == (1, 0)
+
+            inode, fh = await create_unsent(ops, root, b"closed")
+            await wait_until_due(ops, inode)
+            assert inode.unborn is not None
+            ops.release(m.Release(1004, inode.ino, *ALICE, fh, os.O_RDWR, 0, 0))
+            await until(lambda: inode.unborn is None)
+
+        await with_current_osds(grid, write)
+
+    run(tmp_path, work)
+
+
+def test_a_new_file_that_stays_open_reaches_the_mrc_by_itself(tmp_path):
+    async def work(grid):
+        async def write(ops, root):
+            inode, _fh = await create_unsent(ops, root)
+            await until(lambda: inode.unborn is None)
+            assert grid.server.core.state.find_inode(inode.ino) is not None
+
+        await with_current_osds(grid, write)
+
+    run(tmp_path, work)
+
+
+def test_writing_a_new_file_and_setting_its_times_is_one_event_for_its_lease(tmp_path, monkeypatch):
+    async def work(grid):
+        async def write(ops, root):
+            answer_as_osds(ops, lambda _node: asyncio.sleep(0))
+            inode, fh = await create_unsent(ops, root)
+            holder = ops.client.session_of(root).holder
+            monkeypatch.setattr(holder, "on", events := Mock(wraps=holder.on))
+            for at in (0, 4):
+                assert ops.write(m.Write(1000, inode.ino, *ALICE, fh, at, 0, 0, os.O_RDWR, b"text")) == 4
+            assert ops.setattr(m.SetAttr(1002, inode.ino, *ALICE, mtime_ns=10**9)).attr.mtime_ns == 10**9
+            assert [call.args[0] for call in events.call_args_list] == [Dirtied(inode.ino)]
+            await inode.data.flush()
+
+        await with_current_osds(grid, write)
+
+    run(tmp_path, work)
+
+
+def test_the_osds_of_unwritten_files_are_not_examined_while_none_is_stalled(tmp_path, monkeypatch):
+    monkeypatch.setattr(mount, "STALLED_S", 0.001)
+
+    async def work(grid):
+        async def write(ops, root):
+            inode, fh = await create_unsent(ops, root)
+            ops.write(m.Write(1000, inode.ino, *ALICE, fh, 0, 0, 0, os.O_RDWR, b"text"))
+            answer_as_osds(ops, lambda _node: asyncio.sleep(0))
+            outages = ops.client.outages
+            monkeypatch.setattr(outages, "of", looks := Mock(wraps=outages.of))
+            monkeypatch.setattr(outages, "stalled_osd", examined := Mock(wraps=outages.stalled_osd))
+            watching = asyncio.ensure_future(mount.watch_unwritten(ops.client))
+            await until(lambda: looks.call_count >= 2)
+            await cancel_all([watching])
+            assert not examined.call_count
+            await inode.data.flush()
 
         await with_current_osds(grid, write)
 

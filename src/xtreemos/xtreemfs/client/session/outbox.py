@@ -39,7 +39,7 @@ SINGLE_S: Final = 0.003
 SEND_S: Final = 0.5
 """A change in a stream (see `Pace`) waits so long for others to go with it, unless somebody waits. Each message costs the MRC and its standbys a sync."""
 POSTPONE_S: Final = 0.1
-"""How long a single change may wait for the bytes of an `fsync`, so that a new file and its size take one commit."""
+"""How long a single change may wait for the `close` or the `fsync` of a new file, so that the file and its size take one commit."""
 REFUSED_S: Final = 60.0
 """After the MRC has refused a provisional size, none is sent for so long."""
 NO_ROOM_S: Final = 1.0
@@ -155,6 +155,8 @@ class Outbox:
         self._inodes, self._ledger = inodes, ledger
         self._sender: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._is_postponed = False
+        """The changes are due, and wait for a new file that is open."""
         self._pace = Pace(SINGLE_S, SEND_S)
         self._wanted = False
         """Somebody waits until it is told."""
@@ -253,6 +255,11 @@ class Outbox:
             self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_at(first.what.latest_s, self._send_now)
 
+    def note_closed(self) -> None:
+        """A new file was closed, so no `fsync` will bring its size: its Create is postponed no longer."""
+        if self._is_postponed:
+            self._send_now()
+
     def hurry(self) -> None:
         """Somebody will soon wait for what was made until now."""
         self._wanted = True
@@ -262,9 +269,19 @@ class Outbox:
         if len(self.ahead) >= FULL_COUNT:
             self._send_now()
         elif self._timer is None and self._sender is None and (first := self.ahead.first) is not None:
-            self._timer = asyncio.get_running_loop().call_at(first.what.due_s, self._send_now)
+            self._timer = asyncio.get_running_loop().call_at(first.what.due_s, self._send_due)
+
+    def _send_due(self) -> None:
+        """Send, unless the last change has made a file that is still being written: its `fsync` would need a second commit."""
+        first, last, loop = self.ahead.first, self.ahead.last, asyncio.get_running_loop()
+        inode = self._inodes.get(last.ino) if last is not None and last.ino else None
+        if first is not None and inode is not None and inode.opened.writers and loop.time() < first.what.latest_s:
+            self._timer, self._is_postponed = loop.call_at(first.what.latest_s, self._send_now), True
+        else:
+            self._send_now()
 
     def _send_now(self) -> None:
+        self._is_postponed = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
