@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import itertools
+import mmap
 import os
+import shutil
 import signal
 import struct
 import subprocess
@@ -21,7 +23,8 @@ from kits.fsgrid import on_mounts, patiently
 from kits.released import checkout, lacking
 from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls, protocol
-from xtreemos.xtreemfs.client.operations.folders import SWEEPS_MAX
+from xtreemos.xtreemfs.client.operations.sweeps import SWEEPS_MAX
+from xtreemos.xtreemfs.client.session.outbox import SEND_S
 from xtreemos.xtreemfs.model import VolumePolicy
 
 pytestmark = on_mounts(timeout_s=300)
@@ -41,10 +44,11 @@ def grid():
 
 
 def counts(grid, mount):
-    """Return the requests that were deferred (`waits`), the calls to servers by method, and the syncs of the MRC so far."""
+    """Return the kernel's requests, those that were deferred (`waits`), the calls to servers by method, and the syncs of the MRC so far."""
     status = mount.ask("fs.status")
     found = Counter({f"waits {name}": count for name, count in status["deferred"].items()})
     found["waits"] = sum(status["deferred"].values())
+    found.update(status["requests"])
     for link in (*status["mrcs"].values(), *status["osds"].values()):
         found.update(link["methods"])
     found["syncs"] = ask(grid.mrc_socket, "mrc.status", calls.params(protocol.Status(protocol.Who(0))))["syncs"]
@@ -161,12 +165,76 @@ def test_a_folder_that_was_made_and_moved_here_lists_its_new_parent(grid):
     assert entries(top / "b")[1][:2] == (b"..", top.stat().st_ino)
 
 
-def test_removing_a_tree_waits_about_once_for_each_folder(grid):
-    make_tree(grid.paths[0] / "doomed", folders=20, files=5)
+def removal_waits(cost):
+    return cost["waits UNLINK"] + cost["waits RMDIR"] + cost["waits READDIRPLUS"]
+
+
+def test_removing_a_tree_asks_for_its_folders_ahead(grid):
+    settled_tree(grid, "doomed", folders=80, files=3)
     cost = cost_of(grid, ["rm", "-r", "doomed"], mount=1)
     print(cost)
     assert not (grid.paths[0] / "doomed").exists()
-    assert cost["waits UNLINK"] + cost["waits RMDIR"] + cost["waits READDIRPLUS"] <= 35, cost
+    assert removal_waits(cost) <= 40, cost
+    assert cost["mrc.contents"] <= 100, cost
+
+
+def test_removing_a_tree_that_was_made_here_asks_for_its_files_ahead_and_lists_nothing(grid):
+    top = grid.paths[0] / "own"
+    texts = make_tree(top, folders=80, files=3)
+    turns = itertools.count()
+
+    def has_rested():
+        (top / "d0" / f"late{next(turns) // 20}").touch()  # the folders keep their leases
+        return all(lease(top / name) == b"read" for name in reversed(texts))
+
+    wait_for(has_rested, "the end of the files' leases", 60.0)
+    cost = cost_of(grid, ["rm", "-r", "own"])
+    print(cost)
+    assert not (grid.paths[1] / "own").exists()
+    assert removal_waits(cost) <= 18, cost
+    assert cost["mrc.contents"] <= 10, cost
+
+
+def test_a_removed_folder_does_not_cut_the_batch_of_changes_short(grid):
+    top, mount = grid.paths[0] / "batched", grid.mounts[0]
+    for number in range(20):
+        (top / str(number)).mkdir(parents=True)
+    mount.ask("fs.sync")
+    for link in range(24):  # a stream of changes, whose first ones go singly
+        (top / f"first{link}").symlink_to("target")
+    before, began_s = counts(grid, mount), time.monotonic()
+    for number in range(20):
+        for link in range(6):
+            (top / f"link{number}.{link}").symlink_to("target")
+        (top / str(number)).rmdir()
+        time.sleep(0.1)  # the pace of the program
+    cost = counts(grid, mount) - before
+    print(cost)
+    assert cost["mrc.tell"] <= 3 + (time.monotonic() - began_s) / SEND_S, cost
+    assert len(os.listdir(grid.paths[1] / "batched")) == 24 + 120
+
+
+def test_what_another_node_does_in_a_folder_that_was_asked_for_ahead_is_seen_by_the_remover(grid):
+    there, here = (path / "raced" for path in grid.paths)
+    settled_tree(grid, "raced", folders=6, files=2)
+    assert len(os.listdir(here)) == 6
+    for folder in ("d0", "d1"):
+        shutil.rmtree(here / folder)
+    wait_for(lambda: lease(here / "d4" / "f1") == b"write", "the lease of a file that comes later")
+    with (there / "d4" / "f1").open("r+b", buffering=0) as file:
+        (there / "d4" / "new").write_bytes(b"new")
+        file.write(b"longer" * 100)
+        assert sorted(os.listdir(here / "d4")) == ["f0", "f1", "new"]
+        assert (here / "d4" / "f1").read_bytes() == b"longer" * 100
+        shutil.rmtree(here)
+        assert (os.fstat(file.fileno()).st_nlink, os.pread(file.fileno(), 6, 0)) == (0, b"longer")
+    assert not there.exists()
+
+
+def test_a_program_that_removes_one_folder_and_then_walks_a_tree_takes_few_leases(grid):
+    settled_tree(grid, "pruned", folders=40, files=2)
+    program = "import os, shutil; os.listdir('pruned'); shutil.rmtree('pruned/d0'); assert len(list(os.walk('pruned'))) == 40"
+    assert cost_of(grid, [sys.executable, "-c", program], mount=1)["mrc.contents"] <= 2 + 2 * SWEEPS_MAX
 
 
 def test_a_program_that_removes_one_file_and_then_walks_a_tree_takes_few_leases(grid):

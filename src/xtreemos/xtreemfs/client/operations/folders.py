@@ -13,14 +13,13 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.names import AHEAD_COUNT, LISTING_MAX, ListedNames
 from xtreemos.xtreemfs.client.operations.handles import Handler, Handles
 from xtreemos.xtreemfs.client.operations.prefetch import Prefetch
-from xtreemos.xtreemfs.client.session.ahead_rules import is_shared
+from xtreemos.xtreemfs.client.operations.sweeps import Sweeps
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.replies import NO_ENTRY, Listing
-from xtreemos.xtreemfs.model import VO_ROOT_INO, Level, make_ino, volume_of
+from xtreemos.xtreemfs.model import VO_ROOT_INO, Level, make_ino
 
-SWEEPS_MAX = 4  # folders that are leased for removal one after the other, without a name being removed
 PAGE_ENTRIES = 1000  # per request to the MRC
 COOKIE_SHIFT = 2  # cookies of the kernel: 1 behind ".", 2 behind "..", then the MRC's + 2
 
@@ -63,56 +62,6 @@ class DirHandle:
     def has_next(self, cookie: int) -> bool:
         """Tell whether the page says what comes behind a cookie, if only that nothing does."""
         return self.page is not None and cookie >= self.page_after and (self.end or any(self.page.after(cookie)))
-
-
-class Sweeps:
-    """Recognises a thread that removes a tree, and gets each folder's listing and WRITE leases with one call (`mrc.contents`).
-
-    Such a thread removes names from folders that it has listed, and then lists their subfolders. A wrong guess takes leases from other
-    nodes for nothing, so it is repeated only SWEEPS_MAX times.
-    """
-
-    def __init__(self, handles: Handles) -> None:
-        self.client, self.handles = handles.client, handles
-        self._thread, self._credit = -1, 0
-
-    def note_listing(self, folder: Inode, thread: int) -> None:
-        """Note that a thread begins to list a folder."""
-        folder.names.note_lister(thread)
-        above = self.client.inodes.get(folder.kernel.known_as[0]) if thread == self._thread and folder.kernel.known_as else None
-        if above is not None and above.names.remover == thread:
-            folder.names.note_remover(thread)
-
-    def note_removal(self, ino: int, thread: int) -> None:
-        """Note that a thread has removed a name from a folder."""
-        folder = self.client.inodes.get(ino)
-        if folder is not None and folder.names.lister == thread:
-            folder.names.note_remover(thread)
-            self._thread, self._credit = thread, SWEEPS_MAX
-
-    def is_due(self, session: Session, ino: int, q: m.Request) -> bool:
-        """Tell whether the asker seems to empty a folder whose leases were not asked for yet."""
-        folder = self.client.inodes.get(ino) if self._credit and q.pid == self._thread else None
-        if folder is None or folder.names.lister != q.pid or folder.names.swept_for == q.pid or is_shared(folder):
-            return False
-        return "mrc.contents" not in session.link.unknown and self.client.ahead_of(session).reserve.allows(volume_of(ino))
-
-    async def sweep(self, session: Session, ino: int, q: m.Request) -> p.Listing | None:
-        """Ask for a folder's leases if that is due; return its first page if they came."""
-        folder = self.client.inodes.get(ino)
-        if folder is None or not self.is_due(session, ino, q):
-            return None
-        reserve, names = self.client.ahead_of(session).reserve, folder.names
-        self._credit -= 1
-        names.note_remover(q.pid, swept=True)
-        asked_at, changes = self.client.grants.count, names.changes
-        try:
-            _folder, answer = await reserve.lease_folder(folder.ino, q, "mrc.contents")
-        except FuseError:
-            return None  # the usual way tells the program what is wrong
-        if answer.listing is not None:
-            await self.handles.take_names(session, folder.ino, answer.listing, asked_at, changes)
-        return answer.listing
 
 
 class Folders:
@@ -175,7 +124,7 @@ class Folders:
         if q.offset == 0 or not handle.has_next(after):
             folder = self.client.inodes.get(ino)
             if folder is not None and q.offset == 0:
-                self.sweeps.note_listing(folder, q.pid)
+                self.sweeps.note_listing(session, folder, q)
                 self.prefetch.note_use(ino, q)
             listing = _cached_listing(session, folder)
             if listing is None:
@@ -186,7 +135,8 @@ class Folders:
     async def _read_dir_later(self, session: Session, ino: int, q: m.Read, handle: DirHandle, after: int, *, plus: bool) -> Listing:
         folder = self.client.inodes.get(ino)
         is_read = folder is not None and not after and folder.names.remover != q.pid
-        listing = _cached_listing(session, folder) if is_read and await self.prefetch.list_now(session, ino, q) else None
+        has_waited = await (self.prefetch.list_now(session, ino, q) if is_read else self.sweeps.wait_asked(q, ino))
+        listing = _cached_listing(session, folder) if has_waited else None
         if listing is None:
             await self._fetch(session, ino, q, handle, after, attrs=plus)
         else:

@@ -325,27 +325,28 @@ class Names:
         session, ino = self.changing(q.nodeid)
         known = self.known(ino, name)
         meant = (self.moves.meant(q, q.nodeid, name) or known) if directory else 0
-        is_swept = self.folders.sweeps.is_due(session, ino, q) and not session.can(ino, Level.WRITE)
-        done = not is_swept and meant in {0, known} and self.client.ahead_of(session).remove(ino, q, name, directory=directory)
+        sweeps = self.folders.sweeps
+        waits = sweeps.is_asking(q, ino, known) or (sweeps.is_due(session, ino, q) and not session.can(ino, Level.WRITE))
+        done = not waits and meant in {0, known} and self.client.ahead_of(session).remove(ino, q, name, directory=directory)
         if not done:
             return self._remove_later(session, ino, q, name, meant, directory=directory)
-        self.folders.sweeps.note_removal(ino, q.pid)
+        sweeps.note_removal(ino, q.pid, subfolder=meant)
         return None
 
     async def _remove_later(
         self, session: Session, folder_ino: int, q: m.Request, name: bytes, meant: int, *, directory: bool
     ) -> None:
-        rules = self.client.ahead_of(session)
+        rules, sweeps = self.client.ahead_of(session), self.folders.sweeps
 
         def remove_ahead() -> bool:
             return meant in {0, self.known(folder_ino, name)} and rules.remove(folder_ino, q, name, directory=directory)
 
-        done = (
-            not session.can(folder_ino, Level.WRITE) and await self.folders.sweeps.sweep(session, folder_ino, q) and remove_ahead()
-        )
+        done = await sweeps.wait_asked(q, folder_ino, self.known(folder_ino, name)) and remove_ahead()
+        if not done and not session.can(folder_ino, Level.WRITE):
+            done = await sweeps.sweep(session, folder_ino, q) is not None and remove_ahead()
         if not (done or (not directory and await rules.ask_files(folder_ino, q, name) and remove_ahead())):
             await self._remove_there(session, folder_ino, q, name, meant, directory=directory)
-        self.folders.sweeps.note_removal(folder_ino, q.pid)
+        sweeps.note_removal(folder_ino, q.pid, subfolder=meant)
 
     async def _remove_there(
         self, session: Session, folder_ino: int, q: m.Request, name: bytes, meant: int, *, directory: bool

@@ -478,6 +478,10 @@ class AheadRules:
     async def _ask_next(self, first: int, q: m.Request) -> None:
         count = max(1, min(self._files_due, pa.FILES_MAX))
         self._files_due = max(0, self._files_due - count)
+        await self.lease_files(first, count, q)
+
+    async def lease_files(self, first: int, count: int, q: m.Request) -> None:
+        """Ask for the WRITE leases of the asker's files with `count` numbers from `first` on. Any may be left out. FuseError."""
         asked_at = self._core.grants.count
         answer = await self._session.call(q, first, "mrc.files", lambda who: pa.AskFiles(who, first, count), pa.Files, again=True)
         for grant in answer.files:

@@ -251,6 +251,9 @@ class Releases:
             except FuseError:
                 self._inodes.remove(inode)
                 continue
+            if inode.attr.is_dir and not inode.attr.nlink and session.outbox.ahead.concerns(ino):
+                self.give_later(inode)  # its release would have the unsent changes sent now, and cut their batch short
+                continue
             if (
                 inode.sole and inode.attr.nlink == 0 and not inode.kernel.lookups
             ):  # else a program that has found its name may be about to open it
