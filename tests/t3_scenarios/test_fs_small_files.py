@@ -267,6 +267,19 @@ def test_the_small_files_of_a_folder_are_leased_and_read_many_at_a_time(grid):
     assert (there / "d2/f19").read_bytes() == unread[::-1], "the bytes of the batch went with the lease"
 
 
+def test_a_program_that_reads_many_files_gets_larger_ones_in_its_batches(grid):
+    texts = {f"d{number // 8}/f{number % 8}": os.urandom(300_000 if number % 8 > 3 else 1000) for number in range(32)}
+    for name, text in texts.items():
+        (grid.paths[0] / "modules" / name).parent.mkdir(parents=True, exist_ok=True)
+        (grid.paths[0] / "modules" / name).write_bytes(text)
+        (grid.paths[1] / "modules" / name).stat()
+    before = counts(grid, grid.mounts[1])
+    assert {name: (grid.paths[1] / "modules" / name).read_bytes() for name in texts} == texts
+    cost = counts(grid, grid.mounts[1]) - before
+    print(cost)
+    assert cost["waits OPEN"] + cost["waits READ"] <= 12, cost
+
+
 def test_files_up_to_128_kib_are_written_in_parcels(grid):
     before = counts(grid, grid.mounts[0])
     texts = {f"parcel{number}": os.urandom((128 << 10) - 4000 * number) for number in range(20)}

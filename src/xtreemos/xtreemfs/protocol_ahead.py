@@ -182,7 +182,7 @@ class SetAhead(Message, frozen=True, array_like=True):
 
 SMALL_FILE_BYTES = 128 << 10
 """Files up to this length are leased, read and written many at a time."""
-FAR_FILE_BYTES = 512 << 10  # a distant client reads files up to this size in batches
+FAR_FILE_BYTES = 512 << 10  # a distant client, or a program that reads many files, gets files up to this size in batches
 BATCH_FILES_MAX = 64
 BATCH_BYTES_MAX = 2 << 20
 """Of one `mrc.smallfiles`, and of one `osd.reads`."""

@@ -33,7 +33,7 @@ class Batching:
         return goes_on and self._credit > 0
 
     def note_batch(self, count: int, total_bytes: int = 0) -> None:
-        """Note that so many files came beside the wanted one. The larger files of a distant batch count by their size."""
+        """Note that so many files came beside the wanted one. Larger files count by their size."""
         self._credit -= max(count, total_bytes / SMALL_FILE_BYTES)
 
     def note_hit(self, thread: int) -> None:
@@ -41,10 +41,10 @@ class Batching:
         self._thread = self._reader = thread
         self._credit = min(self._credit + HIT, CREDIT_MAX)
 
-    def lists_at_once(self, thread: int) -> bool:
-        """Tell whether a thread reads so many files that a folder is listed at its first look-up there."""
+    def reads_many(self, thread: int) -> bool:
+        """Tell whether a thread reads so many files that its first look-up lists a folder, and its batches have larger files."""
         return thread == self._reader and self._credit > 0
 
     def note_listing(self) -> None:
-        """Note such a listing. It is charged, so a thread that only looks for files soon gets single look-ups again."""
+        """Note a listing at a first look-up. It is charged, so a thread that only looks for files soon gets single look-ups again."""
         self._credit -= LISTING

@@ -50,15 +50,17 @@ class Batches:
         place = inode.kernel.known_as
         if (
             place is None
-            or inode.size > self._file_bytes(place[0])
+            or inode.size > self._file_bytes(place[0], q.pid)
             or "mrc.smallfiles" in self.client.session_of(inode.ino).link.unknown
         ):
             return False
         is_far = place[0] in self._prefetch.folders  # its files are leased already, and the unused ones go back
         return self.client.session_of(inode.ino).is_fresh(inode) and self.handles.batching.note_miss(q.pid, place[0], is_far=is_far)
 
-    def _file_bytes(self, folder: int) -> int:
-        return pa.FAR_FILE_BYTES if folder in self._prefetch.folders else pa.SMALL_FILE_BYTES
+    def _file_bytes(self, folder: int, thread: int) -> int:
+        """Nearby, larger files come along only for a thread that has used the earlier batches."""
+        is_eager = folder in self._prefetch.folders or self.handles.batching.reads_many(thread)
+        return pa.FAR_FILE_BYTES if is_eager else pa.SMALL_FILE_BYTES
 
     async def fetch(self, session: Session, inode: Inode, q: m.Open) -> None:
         """Get leases and bytes of a file and of those beside it."""
@@ -68,7 +70,7 @@ class Batches:
         if folder is None or inode.kernel.known_as is None or not session.can(folder.ino, Level.READ):
             return
         name, asked_at, changes = inode.kernel.known_as[1], client.grants.count, folder.names.changes
-        most = self._file_bytes(folder.ino)
+        most = self._file_bytes(folder.ino, q.pid)
         try:
             answer = await session.call(
                 q,

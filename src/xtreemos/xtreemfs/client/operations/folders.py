@@ -187,7 +187,7 @@ class Folders:
         """
         listed = folder.names.page
         if listed is None:
-            eager = self.handles.batching.lists_at_once(q.pid)
+            eager = self.handles.batching.reads_many(q.pid)
             if not folder.names.is_worth_listing(q.name, eager=eager):
                 return False
             if eager:
