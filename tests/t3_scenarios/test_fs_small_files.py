@@ -280,6 +280,51 @@ def test_a_program_that_reads_many_files_gets_larger_ones_in_its_batches(grid):
     assert cost["waits OPEN"] + cost["waits READ"] <= 12, cost
 
 
+def copy_range(source, target, length=1 << 30, *offsets):
+    return os.copy_file_range(source.fileno(), target.fileno(), length, *offsets)
+
+
+def test_small_files_are_copied_in_memory_and_stay_cached(grid):
+    texts = make_tree(grid.paths[0] / "originals", folders=2, files=10)
+    here, there = (path / "copies" for path in grid.paths)
+    cost = cost_of(grid, ["cp", "-a", "originals", "copies"])
+    print(cost)
+    assert (cost["READ"], cost["WRITE"]) == (0, 0), cost
+    before = counts(grid, grid.mounts[0])
+    for top in (here, grid.paths[0] / "originals"):
+        assert {name: (top / name).read_bytes() for name in texts} == texts
+    assert (counts(grid, grid.mounts[0]) - before)["osd.read"] == 0
+    assert {name: (there / name).read_bytes() for name in texts} == texts
+
+
+def test_a_small_copy_has_the_newest_bytes_and_changes_no_others(grid):
+    here, there = (path / "newest" for path in grid.paths)
+    here.mkdir()
+
+    def copied(name, *range_, before=b""):
+        (here / name).write_bytes(before)
+        with (here / "source").open("rb") as source, (here / name).open("r+b") as target:
+            copy_range(source, target, *range_)
+        assert (here / name).read_bytes() == (there / name).read_bytes()
+        return (here / name).read_bytes()
+
+    (here / "source").write_bytes(b"0123456789")
+    assert copied("whole") == b"0123456789"
+    for name, range_, before, text in (
+        ("head", (4,), b"", b"0123"),
+        ("tail", (99, 6, 0), b"", b"6789"),
+        ("shifted", (99, 0, 2), b"", b"\0\x000123456789"),
+        ("over", (), b"x" * 12, b"0123456789xx"),
+    ):
+        (here / "source").write_bytes(b"0123456789")
+        assert copied(name, *range_, before=before) == text
+    (there / "source").write_bytes(b"from afar")
+    assert copied("remote") == b"from afar"
+    with (here / "source").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        pages[:4] = b"FROM"
+        assert copied("mapped") == b"FROM afar"
+
+
 def test_files_up_to_128_kib_are_written_in_parcels(grid):
     before = counts(grid, grid.mounts[0])
     texts = {f"parcel{number}": os.urandom((128 << 10) - 4000 * number) for number in range(20)}

@@ -197,6 +197,13 @@ class FileReader:
             self._fetch_ahead(planner, offset, length)
         return self._laid_over(bytearray(view), offset) if self.dirty else view
 
+    def peek_whole(self) -> bytes | None:
+        """Return all bytes of a file that is not empty, None if they need an OSD. They stay cached, since the kernel does not get them."""
+        size, block = self.inode.size, self._blocks.get(0)
+        if self.dirty:
+            return bytes(self._laid_over(bytearray(size), 0)) if self.dirty.covers(0, size) else None
+        return None if block is None or isinstance(block, asyncio.Task) or len(block) != size else bytes(block)
+
     async def read(self, planner: Planner | None, offset: int, length: int) -> Buffer:
         """Return the bytes of a range (`length` >= 1, within the file); fewer if the file was truncated meanwhile. FuseError: damage, or an OSD that was removed."""
         while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from collections.abc import Awaitable
 from typing import Final, Literal
 
@@ -11,12 +12,12 @@ from xtreemos.foundation.files import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLO
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import Lacking
 from xtreemos.xtreemfs.client.data.dirty import Buffer
-from xtreemos.xtreemfs.client.data.file import truncate_all_or_none
+from xtreemos.xtreemfs.client.data.file import KEPT_BYTES, truncate_all_or_none
 from xtreemos.xtreemfs.client.operations.files import Files
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles, Leases
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
-from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
+from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES, WRITE_KILL_SUIDGID
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Level
@@ -138,8 +139,8 @@ class Copies:
         """Return operation -> method."""
         return {"copy_file_range": self.copy_file_range}
 
-    def copy_file_range(self, q: m.CopyFileRange) -> Awaitable[int]:
-        """Through this client, a part at a time. What is small is left to the kernel, which reads and writes it then.
+    def copy_file_range(self, q: m.CopyFileRange) -> int | Awaitable[int]:
+        """Through this client, a part at a time, or as one write if a whole file is in memory. Other small ranges are left to the kernel.
 
         So is what does not begin with a page: when it has our answer, the kernel throws away all pages in which we have written, with what programs stored
         beside that by mappings.
@@ -147,9 +148,23 @@ class Copies:
         source, target = self.handles.file(q.fh_in), self.handles.file(q.fh_out)
         if q.flags:
             raise FuseError(errno.EINVAL)
+        if self._is_blank(target.inode) and not (q.offset_in or q.offset_out) and (whole := self._whole(source.inode, q.length)):
+            return self.files.write(_as_write(q, whole))
         if q.length <= SMALL_BYTES or q.offset_out % PAGE_BYTES:
             raise FuseError(errno.EOPNOTSUPP)
         return self._copy(source, target, q, min(q.length, ONCE_BYTES))
+
+    def _is_blank(self, inode: Inode) -> bool:
+        """Tell whether a file is empty and ours to write, and the kernel has no page of it that a write past its cache would outdate."""
+        is_held = inode.fresh and self.client.session_of(inode.ino).can(inode.ino, Level.WRITE)
+        return is_held and not inode.size and not inode.kernel.pages and inode.kernel.backing is None
+
+    def _whole(self, inode: Inode, bytes_max: int) -> bytes | None:
+        """Return all bytes of a small file if they are in memory and current. A mapping could have newer ones."""
+        if inode.data is None or not 0 < inode.size <= min(bytes_max, KEPT_BYTES):
+            return None
+        is_held = inode.fresh and self.client.session_of(inode.ino).can(inode.ino, Level.READ)
+        return inode.data.peek_whole() if is_held and not inode.opened.storers and inode.kernel.backing is None else None
 
     async def _copy(self, read: FileHandle, written: FileHandle, q: m.CopyFileRange, length: int) -> int:
         """Whatever ends it, what was copied is told: the kernel drops its old pages of so many bytes, and of none if it hears an error."""
@@ -193,3 +208,10 @@ class Copies:
             return length
 
         return await self.leases.with_quota(session, inode, q, lambda: self.leases.relying(session, inode, Level.WRITE, q, work))
+
+
+def _as_write(q: m.CopyFileRange, data: bytes) -> m.Write:
+    """Return the write that a copy to the start of a file amounts to. It is direct, because the kernel's pages do not get the bytes."""
+    kills = WRITE_KILL_SUIDGID if q.uid else 0
+    header = q.unique, q.nodeid_out, q.uid, q.gid, q.pid
+    return m.Write(*header, fh=q.fh_out, offset=0, data=memoryview(data), write_flags=kills, lock_owner=0, flags=os.O_DIRECT)
