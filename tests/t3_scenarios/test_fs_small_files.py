@@ -325,6 +325,18 @@ def test_a_small_copy_has_the_newest_bytes_and_changes_no_others(grid):
         assert copied("mapped") == b"FROM afar"
 
 
+def test_paths_through_the_folder_of_volumes_cost_no_request():
+    with FsGrid(volume="") as grid:
+        grid.folder.chmod(0o755)
+        grid.make_volume("vol")
+        wait_for((grid.paths[0] / "vol").exists, "the volume")
+        program = "for i in $(seq 200); do test -d vol || exit; done; ls | grep -qx vol && ! mkdir new"
+        for group in (0, 1234):  # root's group is not locked out
+            before = counts(grid, grid.mounts[0])
+            subprocess.run(["sh", "-c", program], cwd=grid.paths[0], user=1234, group=group, extra_groups=[], check=True)
+            assert (counts(grid, grid.mounts[0]) - before)["GETXATTR"] <= 10
+
+
 def test_files_up_to_128_kib_are_written_in_parcels(grid):
     before = counts(grid, grid.mounts[0])
     texts = {f"parcel{number}": os.urandom((128 << 10) - 4000 * number) for number in range(20)}

@@ -44,6 +44,11 @@ STATX_ALL = 0xFFF  # basic statistics and birth time
 ATIME_NOW, MTIME_NOW = 1, 2
 XATTRS_MAX = 64  # values kept of one inode
 ACLS = frozenset({ACCESS, DEFAULT})
+VO_ROOT_MODE, VO_ROOT_GID = 0o40705, 65535
+"""Linux never caches the access list of a FUSE root: it asks for it on every path, unless the mode has no group bits.
+
+Members of the group would be locked out, so it is one that no account has (the 16-bit -1; systemd's UIDS-GIDS.md).
+"""
 
 
 def is_magic(name: bytes) -> bool:
@@ -251,7 +256,7 @@ class Attrs:
     def _vo_root(self) -> m.Attr:
         live = sum(not record.removed for record in self.client.directory.state.volumes.values())
         at = self.client.started_ns
-        return m.Attr(VO_ROOT_INO, 0o40755, 4096, 2 + live, 0, 0, at, at, at, 8)
+        return m.Attr(VO_ROOT_INO, VO_ROOT_MODE, 4096, 2 + live, 0, VO_ROOT_GID, at, at, at, 8)
 
     # --------------------------------------------------------------------------------------------------------- changing
 
