@@ -3,7 +3,8 @@
 There are two kinds of input. A *source* is named in `reads` and made by no step; its size, time and inode go into the job's
 digest. The other inputs may not exist yet when the job is submitted: the outputs of other steps, and programs. Their times are
 compared with the task's *mark*, an empty file that the job touches (see `wrapper`). The marks lie in the volume of the step's
-folder, so both times come from the same clock.
+folder, so both times come from the same clock. Without a mark, or for an input in another volume, a change can be missed for as
+long as the machines' clocks differ. `chmod` on a program or on another step's output counts as a change.
 """
 
 from __future__ import annotations
