@@ -84,13 +84,11 @@ def commands(page: str) -> list[Command]:
 
 def behind_routers(page: str) -> list[Command]:
     """Return a page's commands for a lab of four, whose n3 and n4 are behind routers and stand in for n2 and n3. Lists of machines are not compared."""
-    page = page.replace("n3", "n4").replace("n2", "n3").replace("'node!=n1'", "relayed").replace("--nodes 3", "--nodes 4 --core 1 --with routers")
+    page = page.replace("n3", "n4").replace("n2", "n3").replace("'node!=n1'", "relayed").replace("up --nodes 3", "up --nodes 4 --core 1 --with routers")
     found = commands(page.replace("(n1, n3, n4:", "(n1, n2, n3 and 1 more:"))
     for command in found:
         if re.fullmatch(r"xos lab (up .*|list)|xos nodes", command.text) and len(command.expected) > 1:
             command.expected = ["..."]
-        elif any("has no program gcc" in line for line in command.expected):  # the other software stays on n2
-            command.text, command.expected = command.text.replace("n3", "n2"), [line.replace("n3", "n2") for line in command.expected]
     return found
 
 
