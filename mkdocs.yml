@@ -8,24 +8,33 @@ theme:
   font: false # nothing is fetched by the reader's browser
   features: [navigation.sections, content.code.copy, toc.follow]
 plugins: [search]
+hooks: [tools/site_hooks.py]
 markdown_extensions: [admonition, tables, toc: { permalink: true }, pymdownx.superfences]
 validation:
-  nav: { omitted_files: info, not_found: warn, absolute_links: warn }
+  nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
   links: { not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn }
+# The pages for contributors. docs/internals/index.md lists them, and the hook keeps them out of the search.
+not_in_nav: |
+  /architecture.md
+  /internals/
+  /protocols/
+  /reference/messages.md
+  /reference/methods.md
 nav:
   - Start:
       - Home: index.md
       - Tutorial: tutorial.md
+      - A personal grid: run/personal.md
       - Coming from Slurm: from-slurm.md
       - A first grid of three machines: run/first-grid.md
       - Which interface to use: interfaces.md
       - Three demos: use/demos.md
       - The lab: lab.md
       - Troubleshooting: troubleshooting.md
-      - A personal grid: run/personal.md
   - Guides:
       - Jobs:
           - Running programs: use/programs.md
+          - When something fails: use/failures.md
           - Slurm, PBS and Grid Engine scripts: use/batch-scripts.md
           - Workflows and unattended jobs: use/flows.md
           - Parallel jobs and services: use/network.md
@@ -69,7 +78,7 @@ nav:
           - Overlays: use/overlays.md
           - xos:// URLs: use/names.md
           - SAGA: use/saga.md
-          - C and Java: use/bindings.md
+          - SAGA from C and Java: use/bindings.md
           - OGSA-BES, JSDL and GridRPC: use/standards.md
   - Operate:
       - Set up a grid:
@@ -98,7 +107,7 @@ nav:
           - Stores that grow: run/growth.md
           - Upgrading: run/upgrading.md
   - Concepts:
-      - Jobs, scheduling and failures: concepts.md
+      - Jobs and scheduling: concepts.md
       - The file system: xtreemfs.md
       - Guarantees for files and jobs: guarantees.md
       - Security: security.md
@@ -110,33 +119,3 @@ nav:
       - Limits: limits.md
       - Performance: performance.md
       - Glossary: glossary.md
-  - Internals:
-      - Architecture: architecture.md
-      - Methods of nodes: reference/methods.md
-      - Files that a machine keeps: protocols/formats.md
-      - Rare cases: internals/rare-cases.md
-      - Mixed releases: internals/mixed-releases.md
-      - Claims and remaining attacks:
-          - Overview: internals/security/index.md
-          - Core nodes, heads and owners: internals/security/servers.md
-          - Members and logins: internals/security/members.md
-          - Nodes and placement: internals/security/nodes.md
-          - The sandbox: internals/security/sandbox.md
-          - Job trees, services and migration: internals/security/jobs.md
-          - Files and disks: internals/security/files.md
-          - The console: internals/security/console.md
-          - Earlier releases: internals/security/releases.md
-      - Protocols of nodes and jobs:
-          - Frames and calls: protocols/rpc.md
-          - Messages and credentials: protocols/services.md
-          - Jobs: protocols/jobs.md
-          - Finding nodes: protocols/finding.md
-          - Resource selection between sites: protocols/selection.md
-          - Topics: protocols/topics.md
-          - Groups: protocols/groups.md
-          - The bridge for C and Java: protocols/bridge.md
-      - Protocols of the file system:
-          - Files: protocols/files.md
-          - Leases: protocols/leases.md
-          - Moves of volumes: protocols/volume-moves.md
-          - Messages of the file system: reference/messages.md
