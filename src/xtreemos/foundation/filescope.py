@@ -122,7 +122,11 @@ def checkpoints_of(user: str, scope: Mapping[str, Mode] | None, within: str = ""
 
 
 def checkpoints_end_with(scope: Mapping[str, Mode] | None, within: str) -> str:
-    """Return the id of the temporary VO with which that volume is removed; "" if it also serves jobs that do not need that VO."""
+    """Return the id of the temporary VO with which that volume is removed; "" if it also serves jobs that do not need that VO.
+
+    The job that creates the volume decides this. Jobs within and outside the VO share the volume if their scopes are equal, so
+    the checkpoints of the one kind can outlive the VO, and those of the other can be removed with it.
+    """
     name, _dot, vo_id = within.partition(".")
     return vo_id if mode_in(scope, name) else ""
 

@@ -2,6 +2,7 @@
 
 Such a *lingering* session remains the foreground job that it was, with its limits and its connection's network. A new session
 joins its PID namespace, and gets its ports through `mirrors`. The job ends with its login, or when the agent stays away too long.
+Of several lingering sessions that were open at the same time, a new session joins only the oldest.
 
 An interactive login (`seats`) is no job. Its processes keep the connection's network, and have the same mirrors and the same end.
 """
