@@ -8,12 +8,12 @@ import pwd
 import shlex
 import signal
 import sys
-from typing import Annotated, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import typer
 
 from xtreemos.cli import agent_commands, context, session
-from xtreemos.errors import NotFound, Unreachable, XosError
+from xtreemos.errors import NotFound, PermissionRefused, Unreachable, XosError
 from xtreemos.foundation.ownaccount import is_grid_account, own_name
 from xtreemos.foundation.paths import has_node
 from xtreemos.foundation.tools import need_node, xos_path
@@ -35,14 +35,20 @@ def shell(
         if session.is_at_terminal() and not os.environ.get("XOS_JOB"):
             _log_in_if_needed()
         agent_commands.ensure_agent(["xos"])
-        grid = context.grid_dir()
-        if here or is_grid_account() or not (has_node(grid) and own_node(load_grid(grid), grid)):
+        mine, grid = context.run(context.agent_call("whoami")), context.grid_dir()
+        if _is_void(mine):  # the shell would run a script's programs here, and report success
+            raise PermissionRefused(f"your session is not valid in VO {mine['vo']} any more", f"log in again: {context.login_command(mine['vo'])}")
+        if here or is_grid_account() or not (has_node(grid) and own_node(load_grid(grid), grid, mine["vo"])):
             _become_shell(words or [])
         account = context.run(context.agent_call("sit"))["account"]
         command = shlex.join(["exec", xos_path() or "xos", "shell", "--", *(words or [])])
         os.execvp("su", ["su", "--session-command", command, "-", account])  # noqa: S606  # no shell wanted: `su` starts one
 
     context.guarded(work)
+
+
+def _is_void(whoami: dict[str, Any]) -> bool:
+    return bool(whoami.get("over") or whoami.get("revoked"))
 
 
 def _log_in_if_needed() -> None:
@@ -53,7 +59,7 @@ def _log_in_if_needed() -> None:
     except Unreachable as error:
         why, likely = error.message, _likely_login()
     else:
-        if not (mine.get("over") or mine.get("revoked")):
+        if not _is_void(mine):
             return
         why, likely = f"your session in VO {mine['vo']} is over", f"{mine['user']}@{mine['vo']}"
     print(f"xos: {why}", file=sys.stderr)

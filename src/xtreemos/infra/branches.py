@@ -9,7 +9,10 @@ No server forwards anything to another fabric. A head therefore sees only what i
 topics, requests and their replies take only the core's branch, and whatever a head sends of these kinds is dropped.
 
 Each batch of messages to the core is followed by a PING, and kept until its PONG. A new connection to the core repeats the
-unconfirmed batches, so a failover loses nothing. Source: the client protocol of NATS (docs.nats.io, "Client Protocol").
+unconfirmed batches, so a failover loses nothing. Where the door cannot make up for a lost server, it disconnects the program, which
+then knows of the gap and repeats its unconfirmed messages.
+
+Source: the client protocol of NATS (docs.nats.io, "Client Protocol").
 """
 
 from __future__ import annotations
@@ -30,6 +33,10 @@ SITE: Final[Branch] = "site"
 SUBSCRIPTIONS_MAX: Final = 1000
 BACKLOG_BYTES_MAX: Final = 16 << 20
 """Of the messages that are kept for the core. It exceeds what the buffers of a connection hold."""
+KEPT_BATCHES_MAX: Final = 4096
+"""Beyond so many unanswered batches, messages that have gone to the core are not kept."""
+BATCHES_MAX: Final = 2 * KEPT_BATCHES_MAX
+"""Beyond so many, the program is not read."""
 SILENT_PINGS_MAX: Final = 6
 """Each server pings every 5 s. A program that sends nothing for so many pings is disconnected."""
 RUN_DIGITS_MAX: Final = 5
@@ -148,6 +155,8 @@ class _Batch:
     answer: bytes = b""
     """For the program, once no branch in `awaited` is left."""
     awaited: set[Branch] = field(default_factory=set)
+    is_incomplete: bool = False
+    """Whether some of its messages were not kept, so that it cannot be repeated."""
 
 
 @dataclass(slots=True)
@@ -156,7 +165,7 @@ class _Server:
 
     restrictions: Restrictions
     screen: Screen
-    is_resuming: bool
+    is_resuming: bool = False
     """Whether subscriptions were repeated on it, and are not confirmed yet."""
     parser: Parser = field(default_factory=Parser)
     unconfirmed: deque[_Batch] = field(default_factory=deque)
@@ -188,6 +197,8 @@ class Branches:
         self._batches: deque[_Batch] = deque()
         self._backlog_bytes = 0
         self._expects_core = True
+        self._is_site_unflushed = False
+        """Whether a message or a subscription has gone to the site since the last PING there."""
         self._silent_pings = 0
         self._to_program = bytearray()
         self._ends = False
@@ -205,19 +216,24 @@ class Branches:
 
     @property
     def is_full(self) -> bool:
-        """Whether the program must not be read until the core has returned or is given up."""
-        return self._backlog_bytes > BACKLOG_BYTES_MAX and CORE not in self._servers
+        """Whether the program must not be read until a server has answered, or the core has returned or is given up."""
+        return len(self._batches) > BATCHES_MAX or (self._backlog_bytes > BACKLOG_BYTES_MAX and CORE not in self._servers)
 
     # -- branches come and go
 
     def attach(self, branch: Branch, token: str) -> None:
-        """A server has accepted `token`. Repeat the subscriptions there, and the messages that the core has not confirmed."""
+        """A server has accepted `token`. The core gets the subscriptions again, and the messages that it has not confirmed.
+
+        A head gets no existing subscription yet: a message in flight could be lost or doubled when its path changes.
+        """
         self._tags[branch] = wire.tags(token)
         self._local = LocalTopics(self._tags[CORE] + self._tags[SITE])
         restrictions = Restrictions(self._tags[branch])
         screen = Screen(*wire.publish_rights(token), restrictions)
-        server = self._servers[branch] = _Server(restrictions, screen, is_resuming=bool(self._subscriptions))
-        self._expects_core |= branch == CORE
+        server = self._servers[branch] = _Server(restrictions, screen)
+        if branch == SITE:
+            return
+        self._expects_core, server.is_resuming = True, bool(self._subscriptions)
         for sid, subscription in self._subscriptions.items():
             self._subscribe_at(branch, sid, subscription)
         if server.is_resuming:
@@ -228,20 +244,32 @@ class Branches:
                 server.unconfirmed.append(batch)
 
     def detach(self, branch: Branch) -> None:
-        """A server is lost. The program is disconnected if that was the last one, and then repeats its unconfirmed messages."""
+        """A server is lost. The program is disconnected if the other one cannot stand in, and gets no further PONG."""
         del self._servers[branch]
-        if not self._servers:
+        if not self._servers or self._depends_on(branch):
             self._ends = True
             self._batches.clear()
-        elif branch == SITE:
-            for batch in self._batches:
-                batch.awaited.discard(SITE)
-            for subscription in self._subscriptions.values():
-                subscription.is_at_site = False
-            self._report_gap()
+        elif branch == CORE:
+            moved = {sid: one for sid, one in self._subscriptions.items() if not one.is_at_site and one.pattern in self._local}
+            for sid, subscription in moved.items():
+                self._subscribe_at(SITE, sid, subscription)
+            if moved:
+                self._report_gap()
+
+    def _depends_on(self, branch: Branch) -> bool:
+        """Tell whether messages may be lost with a server. The core's copy does not replace the site's, because subscribers drop it."""
+        batches = [self._batch, *(batch for batch in self._batches if branch in batch.awaited)]
+        if branch == CORE:
+            return any(batch.is_incomplete for batch in batches)
+        is_unconfirmed = self._is_site_unflushed or any(SITE in batch.awaited for batch in batches)
+        return is_unconfirmed or any(one.is_at_site for one in self._subscriptions.values())
+
+    def expect_core(self) -> None:
+        """A core node is reachable again. Keep messages for it, although its branch has not returned yet."""
+        self._expects_core = True
 
     def give_up_core(self) -> None:
-        """The core's branch has stayed away. Drop what was kept for it, and keep nothing more until it returns."""
+        """No core node is reachable. Drop what was kept for the core, and keep nothing more until it returns."""
         self._expects_core, self._backlog_bytes = False, 0
         for batch in self._batches:
             if CORE in batch.awaited:
@@ -273,7 +301,10 @@ class Branches:
                 raise BadMessage("a line is not of the NATS protocol")
             if self._is_verbose and name not in (b"PING", b"PONG", b""):
                 self._to_program += b"+OK\r\n" * max(1, len(operation.payloads))
-        if self._batch.messages:
+        if self._batch.messages and len(self._batches) >= KEPT_BATCHES_MAX and CORE in self._servers:
+            self._batch.messages.clear()  # a program that publishes without reading must not block
+            self._batch.is_incomplete = True
+        elif self._batch.messages:
             self._close_batch(b"")
 
     def _mark(self, subject: bytes) -> bytes:
@@ -292,6 +323,7 @@ class Branches:
         data = Operation(b"PUB", message.arguments, headers, message.payloads).to_bytes()
         if is_local:
             self._servers[SITE].outgoing += data
+            self._is_site_unflushed = True
         if self._expects_core:
             self._batch.messages += data
             if (core := self._servers.get(CORE)) is not None:
@@ -304,7 +336,11 @@ class Branches:
     def _close_batch(self, answer: bytes) -> None:
         batch, self._batch = self._batch, _Batch()
         batch.answer = answer
-        batch.awaited = {*([CORE] if self._expects_core else []), *(self._servers if answer else [])}
+        if self._expects_core:
+            batch.awaited.add(CORE)
+        if answer and self._is_site_unflushed:
+            batch.awaited.add(SITE)
+            self._is_site_unflushed = False
         for branch in batch.awaited & self._servers.keys():
             self._servers[branch].outgoing += _PING
             self._servers[branch].unconfirmed.append(batch)
@@ -312,6 +348,7 @@ class Branches:
         self._backlog_bytes += len(batch.messages)
         if self._backlog_bytes > BACKLOG_BYTES_MAX and CORE in self._servers:  # the program does not read, so no PONG is seen
             for sent in self._batches:
+                sent.is_incomplete |= bool(sent.messages)
                 self._forget_messages(sent)
 
     def _forget_messages(self, batch: _Batch) -> None:
@@ -335,6 +372,7 @@ class Branches:
     def _subscribe_at(self, branch: Branch, sid: bytes, subscription: _Subscription) -> None:
         if branch == CORE or subscription.pattern in self._local:
             subscription.is_at_site |= branch == SITE
+            self._is_site_unflushed |= branch == SITE
             self._servers[branch].outgoing += (
                 b" ".join(filter(None, (b"SUB", subscription.pattern, subscription.queue, sid))) + b"\r\n"
             )

@@ -49,9 +49,9 @@ LET_IN_S: Final = 10.0
 DIAL_S: Final = 3.0
 AGAIN_S: Final = 0.1
 FAILOVER_S: Final = 5.0
-"""At a site, publishers wait so long for another core node after one is lost. Then their messages stay within the site."""
-SECOND_BRANCH_S: Final = {CORE: 8.0, SITE: 3.0}
-"""How long a new program that has the other branch waits for this one, if its server is said to answer."""
+"""At a site, a program waits so long for its link to a core node. Then it is disconnected, or stays within the site if none is reachable."""
+SITE_WAIT_S: Final = 1.0
+"""How long a new program waits for a head while the core answers. Standard clients allow 2 s for their first PONG."""
 AGAIN_S_MAX: Final = {CORE: 5.0, SITE: 30.0}
 """Between requests for a token that was not given. A head of release 0.4 never gives one."""
 FAREWELL_S: Final = 5.0
@@ -259,17 +259,20 @@ class SiteLink:
         self._servers: dict[Branch, Side] = {}
         self._errors: dict[Branch, XosError] = {}
         self._failover: asyncio.TimerHandle | None = None
+        self._is_core_given_up = False
 
     async def run(self, first: bytes) -> None:
         """Serve the program until it or its last server has ended. `first` is a line that was read already. Raises XosError."""
         tasks = [asyncio.create_task(self._keep(branch), name=f"{branch} branch") for branch in (CORE, SITE)]
         tasks.append(asyncio.create_task(self._serve(first)))
+        self._door.site_links.add(self)
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for failure in [task.exception() for task in done]:
                 if failure is not None:
                     raise failure
         finally:
+            self._door.site_links.remove(self)
             self._program.hand_to(lambda _data: None)
             if self._failover is not None:
                 self._failover.cancel()
@@ -280,26 +283,27 @@ class SiteLink:
     async def _serve(self, first: bytes) -> None:
         await self._wait_branches()
         if CORE not in self._servers:
-            self._branches.give_up_core()
+            self._end_failover()
         self._program.hand_to(functools.partial(self._take, self._branches.from_program), first)
         await self._program.ended.wait()
 
     async def _wait_branches(self) -> None:
-        """Wait for both branches, or for one if the other is not to be had. Raises XosError if neither is."""
+        """Wait for both branches. The site's alone will do only while no core node is reachable. Raises XosError, TimeoutError."""
         door, since_s = self._door, asyncio.get_running_loop().time()
 
-        def lacks_site() -> bool:
-            return SITE in self._errors or (door.places[SITE] is None and (CORE in self._servers or CORE in self._errors))
+        def has_core_answered() -> bool:
+            return CORE in self._servers or door.is_core_off or (CORE in self._errors and door.places[CORE] is not None)
 
-        def is_decided() -> bool:
-            has_core_answered = CORE in self._servers or door.is_core_off or (CORE in self._errors and lacks_site())
-            return has_core_answered and (SITE in self._servers or lacks_site())
+        def has_site_answered() -> bool:
+            return SITE in self._servers or SITE in self._errors or door.places[SITE] is None
 
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(since_s + LET_IN_S) as limit, door.changes:
-                await door.changes.wait_for(lambda: bool(self._servers) or is_decided())
-                limit.reschedule(since_s + SECOND_BRANCH_S[SITE if CORE in self._servers else CORE])
-                await door.changes.wait_for(is_decided)
+        await door.wait_for(has_core_answered, since_s + LET_IN_S)
+        if door.places[CORE] is None:
+            await door.wait_for(lambda: CORE in self._servers or has_site_answered(), since_s + LET_IN_S)
+        if CORE in self._servers:
+            await door.wait_for(has_site_answered, since_s + SITE_WAIT_S)
+        if CORE not in self._servers and door.places[CORE] is not None:
+            raise self._errors.get(CORE) or TimeoutError()
         if not self._servers:
             why = self._errors[SITE].message if SITE in self._errors else "no head answers"
             raise self._errors.get(CORE) or wire.CoreNeeded(f"no core node is reachable, and at site {door.site}: {why}", "try again")
@@ -331,6 +335,7 @@ class SiteLink:
     def _attach(self, branch: Branch, server: Side, token: str) -> None:
         if branch == CORE and self._failover is not None:
             self._failover.cancel()
+        self._is_core_given_up &= branch != CORE
         self._servers[branch] = server
         self._branches.attach(branch, token)
         self._program.throttle(server)
@@ -343,10 +348,27 @@ class SiteLink:
         server.release(self._program)
         self._branches.detach(branch)
         if branch == CORE:
-            self._failover = asyncio.get_running_loop().call_later(FAILOVER_S, self._give_up_core)
+            self._begin_failover()
         self._carry_out()
 
-    def _give_up_core(self) -> None:
+    def expect_core(self) -> None:
+        """A core node is reachable, so nothing stays within the site any more."""
+        if self._is_core_given_up:
+            self._is_core_given_up = False
+            self._branches.expect_core()
+            self._begin_failover()
+
+    def _begin_failover(self) -> None:
+        self._failover = asyncio.get_running_loop().call_later(FAILOVER_S, self._end_failover)
+
+    def _end_failover(self) -> None:
+        """The core's branch has stayed away. If only this link lacks it, the program connects again and learns why."""
+        if self._failover is not None:
+            self._failover.cancel()
+        if self._door.places[CORE] is not None:
+            self._program.close()
+            return
+        self._is_core_given_up = True
         self._branches.give_up_core()
         self._carry_out()
 
@@ -384,6 +406,7 @@ class Door:
         self._void = False
         self._vo = ""
         self.changes = asyncio.Condition()
+        self.site_links: set[SiteLink] = set()
         self._servers: dict[Side, tuple[Branch, str]] = {}
         self._keeper = rpc.over_unix(line, {"at": self._at}, ours_odd=True, label="the keeper of the door")
         self._stop_taking: Callable[[], None] = accept_each(listener, self._taken)
@@ -415,6 +438,9 @@ class Door:
         self._vo, self.site = str(call.params.get("vo", self._vo)), str(site.get("name", ""))
         self._void = call.params.get("void") is True
         self._is_told.set()
+        if self.places[CORE] is not None:
+            for link in self.site_links:
+                link.expect_core()
         await self.announce()
         for side, (branch, used) in list(self._servers.items()):
             if (place := self.places[branch]) is None or place.server != used:
@@ -425,6 +451,15 @@ class Door:
         """Wake those who wait for `changes`."""
         async with self.changes:
             self.changes.notify_all()
+
+    async def wait_for(self, condition: Callable[[], bool], until_s: float) -> None:
+        """Wait until a condition holds or the loop's clock shows `until_s`. The condition may depend on `is_core_off`."""
+        loop = asyncio.get_running_loop()
+        async with self.changes:
+            while (now_s := loop.time()) < until_s and not condition():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(self._core_off_at_s if now_s < self._core_off_at_s < until_s else until_s):
+                        await self.changes.wait()
 
     @property
     def is_core_off(self) -> bool:
@@ -477,7 +512,7 @@ class Door:
             needed = "Core Needed: " if error.code == wire.CoreNeeded.code else ""
             program.write(wire.refusal(refused + pending + needed + error.line()))
         except TimeoutError:
-            needed = "Core Needed: " if self.site else ""  # an outage has just begun; a reader then evaluates its filter itself
+            needed = "Core Needed: " if self.site and self.places[CORE] is None else ""  # a reader then evaluates its filter itself
             program.write(wire.refusal(f"{needed}the fabric cannot be reached; try again"))
         except ConnectionError:
             log.debug("a program of uid %d left before it was let in", uid)

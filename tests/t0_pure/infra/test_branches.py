@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from xtreemos.fabric import jwt
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.infra.branches import CORE, GAP, SILENT_PINGS_MAX, SITE, Branches, Operation, Parser
+from xtreemos.infra.branches import BACKLOG_BYTES_MAX, BATCHES_MAX, CORE, GAP, SILENT_PINGS_MAX, SITE, Branches, Operation, Parser
 from xtreemos.infra.replies import NOT_LOCAL, UNNAMED_RESTRICTED
 from xtreemos.infra.screen import PAYLOAD_BYTES_MAX, BadMessage
 
@@ -161,14 +161,73 @@ def test_a_subscription_that_the_returning_core_refuses_ends_the_connection():
     assert reader.step().ends
 
 
-def test_without_its_head_a_program_uses_the_core_and_without_both_it_is_disconnected():
-    reader, sent = program(), send(program(), b"PUB sim 0\r\n\r\n").to_servers
-    send(reader, b"SUB sim 1\r\n")
+def test_without_its_head_a_publisher_uses_the_core_and_without_both_it_is_disconnected():
+    one = program()
+    send(one, b"SUB payroll 1\r\nPUB sim 0\r\n\r\n" + PING)
+    receive(one, SITE, PONG)
+    one.detach(SITE)
+    assert receive(one, CORE, PONG) == PONG
+    assert send(one, b"PUB sim 0\r\n\r\n") == (b"", {CORE: b"PUB sim 0\r\n\r\n" + PING}, False)
+    one.detach(CORE)
+    assert one.step().ends
+
+
+@pytest.mark.parametrize("ping", [PING, b""])
+def test_a_publisher_is_disconnected_without_a_pong_if_its_head_is_lost_with_unconfirmed_messages(ping):
+    one = program()
+    send(one, b"PUB sim 0\r\n\r\n" + ping)
+    assert not receive(one, CORE, PONG)
+    one.detach(SITE)
+    assert one.step() == (b"", {}, True)
+
+
+@pytest.mark.parametrize("lang", ["xos", "go"])
+def test_a_subscriber_is_disconnected_with_its_head(lang):
+    reader = program(lang=lang)
+    send(reader, b"SUB sim 1\r\n" + PING)
+    assert receive(reader, CORE, PONG) + receive(reader, SITE, PONG) == PONG
     reader.detach(SITE)
-    assert receive(reader, CORE, routed(sent[CORE])) == GAP + b"MSG sim 1 0\r\n\r\n"
-    assert send(reader, b"PUB sim 0\r\n\r\n").to_servers == {CORE: b"PUB sim 0\r\n\r\n" + PING}
-    reader.detach(CORE)
     assert reader.step().ends
+
+
+def test_a_subscription_moves_to_a_late_head_only_when_the_core_is_lost():
+    reader, sent = program(), send(program(), b"PUB sim 0\r\n\r\n").to_servers
+    reader.detach(SITE)
+    send(reader, b"SUB sim 1\r\n")
+    reader.attach(SITE, token())
+    assert not reader.step().to_servers
+    assert receive(reader, CORE, routed(sent[CORE])) == b"MSG sim 1 0\r\n\r\n"
+    reader.detach(CORE)
+    assert reader.step() == (GAP, {SITE: b"SUB sim 1\r\n"}, False)
+    assert receive(reader, SITE, routed(sent[SITE])) == b"MSG sim 1 0\r\n\r\n"
+
+
+def test_a_ping_awaits_the_head_only_if_something_went_there():
+    one = program()
+    send(one, b"PUB sim 0\r\n\r\n")
+    assert send(one, PING).to_servers == {CORE: PING, SITE: PING}
+    assert (receive(one, CORE, PONG * 2), receive(one, SITE, PONG)) == (b"", PONG)
+    assert list(send(one, b"PUB payroll 0\r\n\r\n" + PING).to_servers) == [CORE]
+    assert receive(one, CORE, PONG) == PONG
+
+
+def test_a_program_is_not_read_while_too_many_pings_wait_for_a_frozen_head():
+    one = program()
+    send(one, b"PUB sim 0\r\n\r\n" + PING * (BATCHES_MAX + 1))
+    receive(one, CORE, PONG * (BATCHES_MAX + 1))
+    assert one.is_full
+    assert receive(one, SITE, PONG) == PONG * (BATCHES_MAX + 1)
+    assert not one.is_full
+
+
+@pytest.mark.parametrize(("count", "size"), [(BATCHES_MAX + 1, 0), (17, BACKLOG_BYTES_MAX // 16)])
+def test_a_publisher_whose_messages_were_too_many_to_keep_goes_on_but_is_disconnected_by_a_failover(count, size):
+    one = program()
+    for _ in range(count):
+        assert send(one, b"PUB payroll %d\r\n%b\r\n" % (size, bytes(size))).to_servers[CORE]
+    assert not one.is_full
+    one.detach(CORE)
+    assert one.step().ends
 
 
 def test_the_limit_of_a_subscription_counts_the_messages_of_both_fabrics():

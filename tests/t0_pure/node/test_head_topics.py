@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from kits.vo import START, issued_to, issued_to_node
+from xtreemos.errors import TryLater
 from xtreemos.fabric import jwt
 from xtreemos.foundation.placed import Answer, Grant
 from xtreemos.node.jobs.service import NotForYou
@@ -39,6 +40,9 @@ def head(monkeypatch):
     runtime = SimpleNamespace(
         vo="demo",
         site="s2",
+        node="h1",
+        heads={"h1": ""},
+        nodes={},
         sites={"s2": None},
         issued=N2,
         rules="",
@@ -63,7 +67,8 @@ def head(monkeypatch):
 def user_in_token(runtime, by, ticket=b"", **changes):
     sites = Sites(SimpleNamespace(vos={"demo": runtime}))
     record = SimpleNamespace(keys=SiteKeys.generate("1", START))
-    sites._followers["demo"] = SimpleNamespace(head=SimpleNamespace(serves=True, record=record, topic_terms=topic_terms(runtime)))
+    head = SimpleNamespace(serves=True, record=record, topic_terms=topic_terms(runtime), site=SimpleNamespace(heads=runtime.heads))
+    sites._followers["demo"] = SimpleNamespace(head=head)
     caller = dataclasses.replace(caller_of(by.credentials.x509), **changes)
     call = SimpleNamespace(caller=caller, method="site.topics", params={"certificate": by.credentials.x509[0], "ticket": ticket})
     return jwt.decode(asyncio.run(sites.methods()["site.topics"](call))["token"]).name
@@ -100,6 +105,17 @@ def test_a_head_gives_no_token_to_whom_the_registry_or_the_rules_bar(head, actio
     head.rules, head.users["alice"] = "", replace(head.users["alice"], state="suspended")
     with pytest.raises(NotAllowed, match="no active member"):
         user_in_token(head, N2, ticket_for("n2"))
+
+
+def test_a_head_gives_no_token_until_all_heads_are_upgraded(head):
+    head.heads |= {"h2": "", "h3": ""}
+    upgraded = SimpleNamespace(release="0.5")
+    for third in ({}, {"h3": SimpleNamespace(release="")}, {"h3": SimpleNamespace(release="0.4")}):
+        head.nodes = {"h2": upgraded, **third}
+        with pytest.raises(TryLater, match="on all its heads"):
+            user_in_token(head, ALICE)
+    head.nodes["h3"] = upgraded
+    assert user_in_token(head, ALICE) == "alice"
 
 
 def test_the_terms_of_a_sites_topics_change_with_what_decides_about_them(head):

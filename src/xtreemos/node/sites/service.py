@@ -12,6 +12,7 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.kv import Bucket
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
+from xtreemos.foundation import releases
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files.placed import is_placed_at_site
@@ -24,6 +25,14 @@ from xtreemos.vo.model import CREDENTIAL_S_MAX
 from xtreemos.vo.site_access import SiteToken, TokenRequest, TopicsRequest
 from xtreemos.vo.sites import CORE_SITE, TROUBLE_CHARS_MAX, HeadState
 from xtreemos.vo.topics import check_local
+
+
+def _require_upgraded(runtime: VoRuntime, head: Head) -> None:
+    """Raise TryLater if another head would not push the account for topics. A revocation could miss its server."""
+    feature = releases.Feature.SITE_TOPICS
+    for name in sorted(head.site.heads.keys() - {runtime.node}):
+        if name not in runtime.nodes or not releases.can(releases.parse(runtime.nodes[name].release), feature):
+            raise TryLater(f"topics within a site need release {feature.since} on all its heads", f"upgrade head {name}")
 
 
 class Sites(Component):
@@ -98,12 +107,13 @@ class Sites(Component):
         return x509.load_der_x509_certificate(certificate)
 
     async def _topics(self, call: ServerCall) -> Any:
-        """`site.topics {certificate, ticket?}` of a login, or of a node of this site with a member's ticket: `{token, seed}` for that member's unrestricted topics at the site's fabric. The token lasts 12 h at most, and ends with the caller's certificate."""
+        """`site.topics {certificate, ticket?}` of a login, or of a node of this site with a member's ticket: `{token, seed}` for that member's unrestricted topics at the site's fabric. The token lasts 12 h at most, and ends with the caller's certificate. All heads of the site must run release 0.5 or later."""
         head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], params_as(call, TopicsRequest)
         if call.caller.job:
             raise self._refusal(call, "a job uses topics through its node")
         life = self._own_certificate(call, asked.certificate)
         user = await self._holder(call, runtime, asked.ticket) if call.caller.kind == "node" else call.caller.name
+        _require_upgraded(runtime, head)
         assert head.record is not None
         assert head.topic_terms is not None, "a head serves after it has pushed its accounts"
         now = int(time.time())
