@@ -46,6 +46,23 @@ def test_who_goes_by_lengths_sees_that_files_were_lost_with_the_power(grid):
     assert (here / "f7").read_bytes() == TEXT
 
 
+def test_a_synchronous_write_survives_however_the_file_was_opened(grid):
+    here, there = grid.paths[:2]
+    ways = {"plain": os.O_SYNC, "append": os.O_APPEND | os.O_SYNC, "direct": os.O_DIRECT | os.O_DSYNC, "call": os.O_APPEND}
+    ways["copy"] = os.O_DSYNC
+    (here / "source").write_bytes(TEXT)
+    with contextlib.ExitStack() as opened:
+        for name, flags in ways.items():
+            descriptor = os.open(here / name, os.O_WRONLY | os.O_CREAT | flags)
+            opened.callback(os.close, descriptor)
+            if name == "copy":
+                assert os.copy_file_range(opened.enter_context((here / "source").open("rb")).fileno(), descriptor, 1 << 20) == len(TEXT)
+            else:
+                assert os.pwritev(descriptor, [TEXT], 0, os.RWF_DSYNC if name == "call" else 0) == len(TEXT)
+    lose_power(grid, *grid.osds)
+    assert [name for name in ways if patiently((there / name).read_bytes) != TEXT] == []
+
+
 @pytest.mark.parametrize("length_survives", [False, True])
 def test_a_short_append_that_was_lost_leaves_no_zeros_and_synced_zeros_stay(grid, length_survives):
     here, there = grid.paths[:2]

@@ -148,6 +148,8 @@ class Copies:
         source, target = self.handles.file(q.fh_in), self.handles.file(q.fh_out)
         if q.flags:
             raise FuseError(errno.EINVAL)
+        if target.flags & os.O_DSYNC:  # the kernel then copies by writes, which are synced
+            raise FuseError(errno.EOPNOTSUPP)
         if self._is_blank(target.inode) and not (q.offset_in or q.offset_out) and (whole := self._whole(source.inode, q.length)):
             return self.files.write(_as_write(q, whole))
         if q.length <= SMALL_BYTES or q.offset_out % PAGE_BYTES:
