@@ -131,7 +131,7 @@ class Fold(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The sums over tasks of one submission that have all succeeded, have all failed, or all wait for their first attempt."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=ARRAY_TASKS_MAX)]
-    ended: TaskBitmap = b""
+    tasks: TaskBitmap = b""
     nodes: tuple[str, ...] = ()
     cpu_s: _Amount = 0.0
     memory_bytes: int = 0

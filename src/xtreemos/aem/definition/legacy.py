@@ -304,7 +304,12 @@ def _job_script() -> re.Pattern[str]:
 def _prologues() -> str:
     """Return a pattern for one piece of a batch command's `Wanted.setup`. Examples are the templates, with any numbers."""
     examples = [prologue.commands("slurm"), prologue.commands("pbs"), prologue.RESTART_COUNT, prologue.GRANTED]
-    examples += [prologue.RELEASED_TIMER, prologue.limit_lines(None), prologue.timer(1, 1, to_script=False), prologue.timer(1, 1, to_script=True)]
+    examples += [
+        prologue.RELEASED_TIMER,
+        prologue.limit_lines(None),
+        prologue.timer(1, 1, to_script=False),
+        prologue.timer(1, 1, to_script=True),
+    ]
     examples += [prologue.OWN_TMP, prologue.tmp_of_parts(2), prologue.LOGS_OPEN, *map(prologue.until_logs_open, BATCH_SYSTEMS)]
     hosts = r'\{ (?:yes (?:p[0-9]+|"\$XOS_NODE") 2>/dev/null \| head -n [0-9]+; )+\} >"\$_dir/nodes"\n'
     lines = [hosts, r'export \w+="\$_dir/nodes"\n', r"unset [\w ]+\n", r"umask [0-7]+\n"]

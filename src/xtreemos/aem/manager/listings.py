@@ -12,7 +12,7 @@ import functools
 import itertools
 import math
 import operator
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -76,6 +76,14 @@ def _moment(at: float | None) -> float:
     return at if at and 0 < at <= MOMENT_MAX else 0.0
 
 
+def _bitmap(mask: int) -> bytes:
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
+def _mask_of(jobs: Iterable[Job]) -> int:
+    return sum(1 << task_index(job.row.job) for job in jobs)
+
+
 @dataclass(slots=True)
 class _Sums:
     """A `Fold` of ended tasks that can grow. `first` comes first in a listing, where `order` is its place."""
@@ -104,9 +112,9 @@ class _Sums:
         self.ended_at, self.last_at = max(self.ended_at, ended_at), max(self.last_at, ended_at or order[0])
 
     def fold(self) -> Fold:
-        ended, nodes = self.mask.to_bytes((self.mask.bit_length() + 7) // 8, "little"), tuple(sorted(self.nodes - {""}))
+        tasks, nodes = _bitmap(self.mask), tuple(sorted(self.nodes - {""}))
         return Fold(
-            self.mask.bit_count(), ended, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at
+            self.mask.bit_count(), tasks, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at
         )
 
 
@@ -115,6 +123,7 @@ class _Tasks:
 
     def __init__(self, jobs: list[Job]) -> None:
         self.jobs = self._live = jobs
+        self._live_mask = _mask_of(jobs)
         self._sums: dict[object, _Sums] = {}
         """By result, and by what decides whether a confined caller sees a task. A rejected one lacks its ancestors."""
         self._latest: dict[object, tuple[float, Job]] = {}
@@ -124,6 +133,7 @@ class _Tasks:
         if not (ended := [job for job in self._live if job.row.state is _ENDED]):
             return
         self._live = [job for job in self._live if job.row.state is not _ENDED]
+        self._live_mask -= _mask_of(ended)
         for job in ended:
             record = job.row.exit or {}
             kind = is_success(record), not job.row.ancestors, (job.confinement or job.row.confinement) is None
@@ -143,9 +153,12 @@ class _Tasks:
         self._update()
         queued = State.QUEUED
         unplaced = {job.row.job: job for job in self._live if job.row.state is queued and not job.row.attempt}
-        listed: list[tuple[Job, Fold | None]] = [(job, None) for job in self._live if job.row.job not in unplaced]
+        placed = [job for job in self._live if job.row.job not in unplaced]
+        listed: list[tuple[Job, Fold | None]] = [(job, None) for job in placed]
         listed += [(sums.first, sums.fold()) for sums in self._sums.values()]
-        return [*listed, (unplaced[min(unplaced)], Fold(len(unplaced)))] if unplaced else listed
+        if unplaced:
+            listed.append((unplaced[min(unplaced)], Fold(len(unplaced), _bitmap(self._live_mask - _mask_of(placed)))))
+        return listed
 
 
 def _fitting(chunks: list[list[_Listed]], limit: float) -> tuple[bytes, int]:

@@ -61,9 +61,15 @@ def list_jobs(answering, *, calls_fail=False):
     return attendance
 
 
-@pytest.mark.parametrize(("lacks_sites", "listed"), [(False, ["jdone", "jfenced", "jlost"]), (True, ["jdone"])])
+@pytest.mark.parametrize(
+    ("lacks_sites", "listed"), [(False, ["jdoneaaaaaaaa", "jfencedaaaaaa", "jlostaaaaaaaa"]), (True, ["jdoneaaaaaaaa"])]
+)
 def test_a_lost_attempt_is_not_the_end_of_a_job_whose_origin_is_silent(lacks_sites, listed):
-    ends = {"jdone": {"code": 0}, "jfenced": {"code": None, "signal": 9}, "jlost": {"code": None, "reason": "jobd died"}}
+    ends = {
+        "jdoneaaaaaaaa": {"code": 0},
+        "jfencedaaaaaa": {"code": None, "signal": 9},
+        "jlostaaaaaaaa": {"code": None, "reason": "jobd died"},
+    }
     rows = [{"job": job, "state": "ended", "detached": True, "exit": end} for job, end in ends.items()]
     pool = NodePool(None, None, functools.partial(gather, Fabric(NODES)))
     pool.call = AsyncMock(return_value={"jobs": rows})

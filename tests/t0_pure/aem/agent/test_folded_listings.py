@@ -144,6 +144,19 @@ def test_each_task_counts_once_although_tasks_end_between_pages(grid, monkeypatc
     assert grid.ps("--all").count(" 20 tasks: ") == 4
 
 
+def test_a_task_that_starts_between_the_answers_of_manager_and_node_counts_once(grid):
+    spec = grid.submit(5)
+    grid.run(slots=1, record_of=lambda _job: None)
+    ask_node = grid.call
+
+    async def call(*how, **more):
+        answer = await ask_node(*how, **more)
+        return {**answer, "jobs": [{"job": spec.tasks()[3], "user": "alice", "state": "running", "detached": True, "attempt": 1}]}
+
+    grid.call = call
+    assert "5 tasks: 1 running, 4 queued" in grid.ps()
+
+
 def test_a_job_sees_only_the_folds_of_its_own_arrays(grid):
     own = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["sh"])
     grid.submit(30, argv=["secret"])

@@ -5,10 +5,12 @@ import types
 
 from xtreemos.aem.agent.runs.control import finding, locating
 from xtreemos.aem.status import OF_NODE, JobStatus
+from xtreemos.names import task_id
 
+JOB = "jaaaaaaaaaaaa"
 EXIT = {"code": 0, "signal": None, "core": False, "reason": "", "user_s": 0.1, "started_at": 1.0, "ended_at": 2.0, "left": []}
-VIEW = {"job": "j", "state": "ended", "node": "n2", "name": "wrapper", "command": "true", "exit": EXIT, "won_by": ["load", "n3"]}
-ROW = JobStatus(job="j", vo="demo", state="ended", exit=EXIT | {"code": 1}, pids=2, reported=OF_NODE).to_wire()
+VIEW = {"job": JOB, "state": "ended", "node": "n2", "name": "wrapper", "command": "true", "exit": EXIT, "won_by": ["load", "n3"]}
+ROW = JobStatus(job=JOB, vo="demo", state="ended", exit=EXIT | {"code": 1}, pids=2, reported=OF_NODE).to_wire()
 
 
 def test_a_node_adds_to_an_ended_job_only_what_the_manager_does_not_report():
@@ -19,7 +21,7 @@ def test_a_node_adds_to_an_ended_job_only_what_the_manager_does_not_report():
 
 
 def test_an_ended_job_takes_few_python_calls():
-    views, rows = ([one | {"job": f"j{number}"} for number in range(100)] for one in (VIEW, ROW))
+    views, rows = ([one | {"job": task_id(JOB, number)} for number in range(100)] for one in (VIEW, ROW))
     with cProfile.Profile() as profile:
         finding.combine(map(JobStatus.from_manager, views), locating.claims_of("n2", rows))
     assert sum(one.callcount for one in profile.getstats() if isinstance(one.code, types.CodeType)) < 25 * len(views)

@@ -112,23 +112,26 @@ def _ends_by_node(managed: Iterable[JobStatus]) -> dict[str, _Known]:
         elif status.node and status.state == "ended":
             ends[status.node].append(status.job)
     return {
-        node: {"known": ends[node][-ENDS_MAX:], "known_tasks": _folded_ends(folds[node][-ENDS_MAX:])}
+        node: {"known": ends[node][-ENDS_MAX:], "known_tasks": _folded_tasks(folds[node][-ENDS_MAX:])}
         for node in ends.keys() | folds.keys()
     }
 
 
-def _folded_ends(managed: Iterable[JobStatus]) -> dict[str, bytes]:
-    """Return the ended tasks that the folds among these statuses stand for: a `TaskBitmap` for each array. Pure."""
+def _folded_tasks(managed: Iterable[JobStatus]) -> dict[str, bytes]:
+    """Return the tasks that the folds among these statuses stand for: a `TaskBitmap` for each array. Pure."""
     masks = defaultdict[str, int](int)
     for status in managed:
         if status.fold is not None:
-            masks[array_of(status.job)] |= int.from_bytes(status.fold.ended, "little")
+            masks[array_of(status.job)] |= int.from_bytes(status.fold.tasks, "little")
     return {array: mask.to_bytes((mask.bit_length() + 7) // 8, "little") for array, mask in masks.items()}
 
 
 def _not_folded(claims: list[JobStatus], managed: Iterable[JobStatus]) -> list[JobStatus]:
-    """Drop the claims on tasks that a fold has counted. Nodes of earlier releases list them, and so do those of lost attempts. Pure."""
-    if not claims or not (tasks := _folded_ends(managed)):
+    """Drop the claims on tasks that a fold has counted. Pure.
+
+    Nodes of earlier releases list ended tasks, and so do those of lost attempts. A waiting task may have started since the fold.
+    """
+    if not claims or not (tasks := _folded_tasks(managed)):
         return claims
     others = set(without_tasks((claim.job for claim in claims), tasks))
     return [claim for claim in claims if claim.job in others]

@@ -20,7 +20,7 @@ from xtreemos.aem.manager.model import NoManager, checked_exit
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.cancelling import side_by_side
-from xtreemos.names import split_name
+from xtreemos.names import is_job, split_name
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
@@ -73,6 +73,9 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
             claim = JobStatus.from_wire(fields)
         except msgspec.ValidationError as error:
             log.warning("node %s lists a malformed job: %s", node, error)
+            continue
+        if not is_job(claim.job):
+            log.warning("node %s lists a malformed job: its id is invalid", node)
             continue
         if isinstance(proof, bytes):
             claim = msgspec.structs.replace(claim, proof=proof)
