@@ -151,6 +151,27 @@ def test_the_files_of_parts_that_are_lost_before_their_first_checkpoint_go_back_
     until(lambda: ".image" not in grid.out("ls /xos/demo/checkpoints-alice"), "the baseline is removed")
 
 
+@pytest.mark.integrity
+@pytest.mark.parametrize(
+    "command",
+    ["job=$(xos sub {}); xos wait $job; xos stat $job | grep ^notice", pytest.param("xos run {}", marks=pytest.mark.soak)],
+    ids=["detached", "foreground"],
+)
+def test_parts_with_retry_begin_anew_with_a_warning_if_their_rollback_is_refused(grid, command):
+    program = 'import os\nopen("state", "w").write("job")' + NEVER_SAVED
+    script = f"""
+        cat >program.py; ln -sfn $PWD ../kept; rm -f ../kept.end; echo old >log; echo old >state
+        ({command.format("--keep 1h --retry 2 --nodes 2 --each -- python3 program.py")} && echo 0 >code || echo $? >code) </dev/null >err 2>&1 &
+        until [ $(wc -l <log) = 3 -o -s code ]; do sleep 0.05; done
+        echo other >state; touch -d tomorrow state; sync state  # no claim of the job covers that time
+    """
+    run(grid, script, stdin=program.encode())
+    grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
+    said = grid.out("cd moves/kept; touch ../kept.end; until [ -s code ]; do sleep 0.05; done; cat err", timeout_s=150)
+    assert grid.out("cd moves/kept; echo $(cat code; sort log)") == "0 old p0 p0 p1 p1\n", said
+    assert any("warning:" in line and "a second time" in line and "/state" in line for line in said.splitlines()), said
+
+
 def test_a_parallel_job_with_retry_begins_anew_with_its_input_when_a_part_is_lost(grid):
     program = "echo p$XOS_PART $(cat); until [ -e go ]; do sleep 0.05; done"
     run_it = f"echo in | xos run --nodes 2 --each --retry -- sh -c '{program}' >out 2>err; echo $? >code"

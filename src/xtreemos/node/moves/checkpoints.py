@@ -425,14 +425,14 @@ class Checkpoints:
             raise ShelfAway(f"node {self._jobs.node} does not find the record of the job's start", "try again")
 
     async def _roll_back_parts(self, running: Running, spec: JobSpec, place: Shelf, label: Label) -> None:
-        """A parallel job that also has `--retry` begins anew even if the rollback is refused."""
+        """A parallel job that also has `--retry` begins anew even if the rollback is refused: its user has declared it repeatable."""
         image = await in_volume(place.whose, place.get, label, self._saver.folder(running))
         try:
             running.notes.extend(await self._roll_back(running, spec, place, label, image))
         except NoCheckpoint as error:
             if spec.retry == RETRY_MAX:
                 raise
-            running.notes.append(f"its files are not rolled back: {error.message}")
+            running.notes.append(f"warning: its files are not rolled back, so it may append to them a second time: {error.message}")
         else:
             running.note_rollback()
 
