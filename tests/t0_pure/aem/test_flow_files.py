@@ -505,6 +505,37 @@ def test_what_the_step_did_not_create_or_reads_or_shares_is_never_set_aside(benc
     assert texts(bench, "d/o") == ["x\n" * len(ran[0]) + "y\n" * len(ran[1])]
 
 
+@pytest.mark.parametrize(
+    ("more", "named"),
+    [
+        ("makes = 'd'", ["d"]),
+        ("makes = 'd/*'", ["d/*"]),
+        ("makes = 'd/$XOS_INDEX.*'\ncount = 2", ["d/0.*"]),
+        ("makes = 'd/0.part'", []),
+        ("makes = 'd/*.done'", []),
+        ("makes = 'd'\nreads = 'd'", []),
+    ],
+)
+def test_the_rerun_of_a_failed_step_warns_of_the_directory_or_pattern_that_keeps_its_files(bench, more, named):
+    def warned():
+        return [line.split()[4] for line in bench.warnings if "failed attempt" in line]
+
+    bench.sh("mkdir d")
+    run = "touch d/$XOS_INDEX.part; test -e good; touch d/$XOS_INDEX.done"
+    bench.run(f"[a]\nrun = '{run}'\n{more}\n[b]\nrun = 'true'\nneeds = 'a'", code=1)
+    assert warned() == []
+    bench.sh("touch good")
+    bench.run()
+    assert warned() == named
+    bench.run(options=["--all"])
+    assert warned() == []
+
+
+def test_a_failed_step_may_resume_from_the_files_in_its_output_directory(bench):
+    bench.run("[a]\nrun = 'mkdir -p d; echo turn >> d/state; [ $(wc -l < d/state) = 2 ]'\nmakes = 'd'", code=1)
+    assert (bench.run(), texts(bench, "d/state")) == ("a", ["turn\n" * 2])
+
+
 @pytest.mark.parametrize("makes", ["d/o", "d", "d/*"])
 def test_a_step_may_find_its_old_output_up_to_date(bench, makes):
     bench.sh("mkdir d; echo old > d/o")

@@ -54,9 +54,25 @@ def repetitions(flow: file.Flow, tasks: plan.Tasks) -> list[str]:
         if again and step.chosen.keep_s is None:
             lines.append(
                 f"step {step.name}: {len(again)} of its tasks started again after a node failure; a file that existed "
-                f"before, or that is not named in its makes, may hold output of the lost attempt; see `xos stat {again[0].job}`"
+                "before, or that is not named in its makes, may hold output of the lost attempt, "
+                f"and so may a directory or pattern in its makes; see `xos stat {again[0].job}`"
             )
     return lines[:FAILURES_TOLD]
+
+
+def _old_output_warnings(step: file.Step, files: plan.Files, indexes: list[int], rows: Mapping[int, JobStatus]) -> Iterator[str]:
+    """Yield how earlier runs may spoil the outputs of the due tasks `indexes`; `rows`: the step's latest jobs. Pure."""
+    for name in script.only_appended(step.run, [name for name in step.makes if name not in step.reads])[:1]:
+        yield (
+            f"step {step.name} appends to its output {readable(name)}, so a repetition "
+            "adds to the earlier lines; remove or empty the file at the start of the step"
+        )
+    failed = (index for index in indexes if index in rows and plan.state_of(rows[index]) == "failed")
+    if kept := next((files.kept[task] for index in failed for task in (index, None) if task in files.kept), ""):
+        yield (
+            f"step {step.name}: its output {readable(kept)} may hold unfinished files of the failed attempt, "
+            "which later steps take for results unless the step replaces or removes them"
+        )
 
 
 class FlowCommand:
@@ -293,11 +309,8 @@ class FlowCommand:
                 await self._call.warn(f"step {step.name}: {step.chosen.remark}")
             indexes, files = due[step.name], seen.files[step.name]
             await self._check(step, spec, files, indexes, tasks[step.name])
-            for name in script.only_appended(step.run, [name for name in step.makes if name not in step.reads])[:1]:
-                await self._call.warn(
-                    f"step {step.name} appends to its output {readable(name)}, so a repetition "
-                    "adds to the earlier lines; remove or empty the file at the start of the step"
-                )
+            for line in _old_output_warnings(step, files, indexes, tasks[step.name]):
+                await self._call.warn(line)
             jobs[step.name] |= {index: task_id(spec.job, index) for index in indexes}
             if len(indexes) == spec.count and (spec.count > SINGLY_MAX or not any(one.sources for one in files.own)):
                 groups.append([with_course(step, spec, range(spec.count))])

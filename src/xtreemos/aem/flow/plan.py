@@ -84,6 +84,9 @@ class Files:
     """Whether the step's files could be looked at."""
     released: frozenset[str] = frozenset()
     """The digests from `released` that stand for the step as it is now."""
+    kept: Mapping[int | None, str] = field(default_factory=dict)
+    """For a task, or None for all, an existing output that is a directory or pattern and no input. A step may resume from its
+    files, so those of a failed attempt are not set aside."""
 
     def of_task(self, index: int) -> tuple[Inputs, ...]:
         """Return all inputs of a task."""

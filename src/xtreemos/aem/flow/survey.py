@@ -214,15 +214,25 @@ class _StepFiles:
             return plan.Files(common.unseen(), tuple(one.unseen() for one in own), variables, is_seen=False)
         if not self._folder.is_folder:
             common, own = replace(common, missing=()), tuple(replace(one, missing=()) for one in own)  # a step may make the folder
-        absent = {
-            index
-            for index, name in self._each(self.step.makes)
-            if not self._disk.matches(*self._disk.split(name, self._folder, "*?"))
-        }
+        absent, kept = self._look_at_outputs()
         statuses = ((index, self._disk.status(f"{self._mark}.{index}")) for index in range(count))
         marks = {index: plan.Mark(status.st_mtime_ns, status.st_ctime_ns) for index, status in statuses if status}
         absent |= {index for index, mark in marks.items() if mark.began_ns == wrapper.VOID_S * 10**9}
-        return plan.Files(common, own, variables, frozenset(index for index in range(count) if {index, None} & absent), marks)
+        unmade = frozenset(index for index in range(count) if {index, None} & absent)
+        return plan.Files(common, own, variables, unmade, marks, kept=kept)
+
+    def _look_at_outputs(self) -> tuple[set[int | None], dict[int | None, str]]:
+        """Return the tasks that lack an output, with None for all, and `plan.Files.kept`."""
+        absent, kept = set[int | None](), dict[int | None, str]()
+        updated = set(self.step.reads)
+        for output in dict.fromkeys(self.step.makes):
+            for index, name in self._each([output]):
+                start, rest = self._disk.split(name, self._folder, "*?")
+                if not self._disk.matches(start, rest):
+                    absent.add(index)
+                elif (rest or start.is_folder) and output not in updated:
+                    kept.setdefault(index, name)
+        return absent, kept
 
     def _on_path(self, program: str) -> list[str]:
         """Return the places of a program in those folders of PATH that are the same on every node."""

@@ -197,6 +197,7 @@ def test_a_flow_names_the_steps_that_ran_again_after_a_node_failure(reason):
     [line] = repetitions(file.read(b'[a]\nrun = "true"', "f.toml"), {"a": {0: vo.status(lost), 1: vo.status(other)}})
     assert line.startswith("step a: 1 of its tasks started again")
     assert lost in line
+    assert "a directory or pattern" in line
 
 
 def test_a_page_of_jobs_with_long_notes_fits_into_a_message():
