@@ -1,4 +1,4 @@
-"""SAGA's package `rpc`: calls of Python functions on the grid, by `adapters.gridrpc`."""
+"""SAGA's package `rpc`: calls of Python functions on the grid, by GridRPC."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
-from xtreemos.adapters.gridrpc import Client
 from xtreemos.errors import XosError
+from xtreemos.futures.gridrpc import Client
 from xtreemos.saga.arguments import without_session
 from xtreemos.saga.attributes import SagaObject
 from xtreemos.saga.errors import BadParameter, DoesNotExist, IncorrectState, IncorrectURL, NoSuccess, SagaException, of_grid
