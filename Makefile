@@ -30,24 +30,24 @@ test-extended: browser  ## the remaining tests of real servers and machines
 
 SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie || echo "$$VERSION_CODENAME")
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)
-	@for suite in $(SUITES); do tools/fresh.sh --suite $$suite || exit 1; done
+	@for suite in $(SUITES); do tools/machines/fresh.sh --suite $$suite || exit 1; done
 
 package-tools:
 	@tools/setup.sh --package
 
 package: package-tools  ## the .deb, .rpm, tar file and wheel in build/ (needs micromamba); ARCH=arm64 for that processor
-	@tools/package.sh
+	@tools/packaging/package.sh
 
 deb: package-tools  ## only the .deb
-	@tools/package.sh deb
+	@tools/packaging/package.sh deb
 
 client: package-tools  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
-	@tree=$$(mktemp -d) && trap 'rm -rf "$$tree"' EXIT && tools/sources.sh "$$tree" && \
+	@tree=$$(mktemp -d) && trap 'rm -rf "$$tree"' EXIT && tools/packaging/sources.sh "$$tree" && \
 		XOS_PORTABLE=1 $(PYTHON) -m pip -q --disable-pip-version-check wheel --no-deps --no-build-isolation -w build "$$tree"
 	@ls build/xtreemos-*-any.whl
 
 trial: dev deb  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
-	@for suite in $(SUITES); do tools/trial.sh --suite $$suite || exit 1; done
+	@for suite in $(SUITES); do tools/machines/trial.sh --suite $$suite || exit 1; done
 
 SUITE ?= trixie
 ifneq ($(and $(filter vm vm-shell,$(MAKECMDGOALS)),$(filter-out bookworm trixie,$(SUITE))),)
@@ -72,11 +72,11 @@ soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rou
 	@exec $(PYTHON) -m instruments.soak $(RUN_OPTIONS)
 
 docs: dev  ## build the site into site/, warnings are errors
-	@$(PYTHON) tools/reference.py
+	@$(PYTHON) tools/manual/reference.py
 	@NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict --quiet
 
 screenshots: browser  ## make the pictures of the console in docs/media anew
-	@$(PYTHON) tools/screenshots.py
+	@$(PYTHON) tools/manual/screenshots.py
 
 fmt: dev  ## sort imports and format, except the files that ruff-unformatted.toml lists
 	@.venv/bin/ruff check --fix-only --quiet src instruments tests tools bench examples && .venv/bin/ruff format

@@ -8,7 +8,7 @@ theme:
   font: false # nothing is fetched by the reader's browser
   features: [navigation.sections, content.code.copy, toc.follow]
 plugins: [search]
-hooks: [tools/site_hooks.py]
+hooks: [tools/manual/site_hooks.py]
 markdown_extensions: [admonition, tables, toc: { permalink: true }, pymdownx.superfences]
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }

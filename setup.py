@@ -106,7 +106,7 @@ class Modules(build_py):
             for name in ("node", "session", "packet"):
                 build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", *CARRIER)
             for name in ("private-crun.sh", "prefixed.c"):  # for `xos install-tools`
-                shutil.copy(Path(__file__).parent / "tools" / name, Path(self.build_lib) / "xtreemos/native")
+                shutil.copy(Path(__file__).parent / "tools/packaging" / name, Path(self.build_lib) / "xtreemos/native")
             build_bindings(Path(self.build_lib) / "xtreemos/native")
             for name in ("criu", "restore", "catch", "view", "shm", "tunnel"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")

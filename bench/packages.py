@@ -49,8 +49,8 @@ def python_with(package: str, version: str = "") -> str:
 
 
 def install_packages(purpose: str = "bench") -> None:
-    """Install what is missing of `tools/apt-packages-PURPOSE.txt`. No service starts, neither now nor at the next boot."""
-    listed = (TOOLS / f"apt-packages-{purpose}.txt").read_text(encoding="utf-8")
+    """Install what is missing of `tools/apt/apt-packages-PURPOSE.txt`. No service starts, neither now nor at the next boot."""
+    listed = (TOOLS / "apt" / f"apt-packages-{purpose}.txt").read_text(encoding="utf-8")
     wanted = [line.strip() for line in listed.splitlines() if line.strip() and not line.startswith("#")]
     query = ["dpkg-query", "-W", "-f", "${Package} ${db:Status-Status}\n", *wanted]
     have = subprocess.run(query, check=False, capture_output=True, text=True).stdout.splitlines()

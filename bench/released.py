@@ -109,7 +109,7 @@ def main() -> None:
     can_move = releases.can(releases.parse(chosen.release), releases.Feature.CHECKPOINTS)
     rounds, measures = chosen.rounds, {title: one for title, one in MEASURES.items() if can_move or title != MOVE}
     measures = {title: one for title, one in measures.items() if chosen.only in title}
-    released = Path(subprocess.run([ROOT / "tools/released.sh", chosen.release], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
+    released = Path(subprocess.run([ROOT / "tools/releases/released.sh", chosen.release], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     labs = {f"cpu{os.getpid()}-ours": ROOT, f"cpu{os.getpid()}-released": released}
     with contextlib.ExitStack() as stack:
         for name, checkout in labs.items():

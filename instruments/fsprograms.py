@@ -2,7 +2,7 @@
 
 A `Program` is a list of steps; a step is scripts that run at the same time, each on its node, all in one folder of the user's home. A script
 is for `bash -e` and fails if anything is not as on a local disk. On a local disk every step runs on the one machine there is. Who runs them
-(`bench/fs_programs.py`, tests/t5_system/test_fs_programs.py) says where. `FILES` in the environment is the size of the source tree,
+(`bench/fs_programs.py`, tests/t5_system/files/test_fs_programs.py) says where. `FILES` in the environment is the size of the source tree,
 `ROUNDS` how often each of two writes into a database, `MIB` the size of large files.
 """
 

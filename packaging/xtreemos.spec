@@ -1,4 +1,4 @@
-# tools/package.sh gives rpmbuild a finished tree, which must not be stripped or compiled again.
+# tools/packaging/package.sh gives rpmbuild a finished tree, which must not be stripped or compiled again.
 %global __os_install_post %{nil}
 %global debug_package %{nil}
 %global _build_id_links none

@@ -107,7 +107,7 @@ def pytest_collection_modifyitems(config, items):
     if level == "extended":  # one group would take longer than all other files together take on the other workers
         sharing |= {path: "shared-fs" for path in _files_with(items, "grid") if path.name.startswith("test_fs_")}
     # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
-    items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path]))
+    items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path], levels.tier(item) == "t5" and item.path.name))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
         group = sharing.get(item.path, item.path.stem)
         item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else levels.tier(item)}-{group}"))

@@ -50,7 +50,7 @@ install_packages() { # install_packages LIST
 install_slurm() { # labs start these daemons inside their machines; the host starts none, neither now nor at its next boot
 	local name added=build/stamps/services-to-disable # a file, so that the next set-up finishes an interrupted one
 	for name in munge slurmctld slurmd; do installed $name || echo "$name.service" >>$added; done
-	SYSTEMD_OFFLINE=1 install_packages tools/apt-packages-slurm.txt
+	SYSTEMD_OFFLINE=1 install_packages tools/apt/apt-packages-slurm.txt
 	[ ! -e $added ] || ! command -v systemctl >/dev/null && return
 	as_root xargs systemctl disable <$added >>build/apt.log 2>&1 || die "cannot disable the services in $added; see build/apt.log"
 	rm $added
@@ -145,7 +145,7 @@ install_command() {
 
 # --- crun and CRIU ---------------------------------------------------------------------------------------------------------
 crun_has_criu() { XDG_RUNTIME_DIR=${XDG_RUNTIME_DIR:-$PWD/build} "$1" --version 2>/dev/null | grep -q -- +CRIU; }
-criu_works() { # CRIU must be 4.2 or newer: see tools/private-crun.sh
+criu_works() { # CRIU must be 4.2 or newer: see tools/packaging/private-crun.sh
 	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.2
 }
 install_crun() {
@@ -154,7 +154,7 @@ install_crun() {
 		ldconfig -p 2>/dev/null | grep -q libcriu.so.2; then
 		return
 	fi
-	want=$(sum tools/private-crun.sh tools/prefixed.c)
+	want=$(sum tools/packaging/private-crun.sh tools/packaging/prefixed.c)
 	stamped crun "$want" && crun_has_criu build/tools/bin/crun && return
 	apt_update
 	if dpkg --compare-versions "$(apt-cache policy criu | sed -n 's/^ *Candidate: *//p' | grep -v none || echo 0)" ge 4.2 && apt-cache show libcriu2 >/dev/null 2>&1; then
@@ -162,7 +162,7 @@ install_crun() {
 		return
 	fi
 	say "this suite has no crun with a CRIU that works: fetching a newer suite's into build/tools"
-	if tools/private-crun.sh build/tools >build/crun.log 2>&1 && crun_has_criu build/tools/bin/crun; then
+	if tools/packaging/private-crun.sh build/tools >build/crun.log 2>&1 && crun_has_criu build/tools/bin/crun; then
 		stamp crun "$want"
 	else
 		tail -n 5 build/crun.log >&2
@@ -272,7 +272,7 @@ if [[ $lacks = root || ($lacks = namespaces* && $* != --package) ]]; then
 	exit 0
 fi
 
-install_packages tools/apt-packages.txt
+install_packages tools/apt/apt-packages.txt
 install_python
 build_native
 install_command
@@ -286,7 +286,7 @@ if [ "$1" = --package ]; then
 	exit 0
 fi
 
-install_packages tools/apt-packages-dev.txt
+install_packages tools/apt/apt-packages-dev.txt
 install_slurm
 install_group dev
 install_apptainer

@@ -139,7 +139,7 @@ class Released(Ours):
     name = f"XtreemOS {RELEASE}"
 
     def open(self, work: Path, sizes: Sizes) -> None:
-        checkout = progress.run([ROOT / "tools/released.sh", RELEASE]).strip()
+        checkout = progress.run([ROOT / "tools/releases/released.sh", RELEASE]).strip()
         self.xos, self.lab = f"{checkout}/.venv/bin/xos", f"{LAB}-released"
         super().open(work, sizes)
 

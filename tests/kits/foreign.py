@@ -99,7 +99,7 @@ def _run(*words: str | Path, **variables: str) -> None:
 def macos_wheel(place: Path, work: Path) -> None:
     """Let pip install the sources with a Mac's packages, while neither a C compiler nor npm is on the PATH."""
     venv.create(place, symlinks=True)
-    _run(ROOT / "tools/sources.sh", work)
+    _run(ROOT / "tools/packaging/sources.sh", work)
     pip = [*PIP, "--python", str(place / "bin/python"), "install", *PINNED]
     _run(*pip, "--no-deps", work, *with_dependencies(MACOS), PATH=str(place / "bin"))
     make_foreign(place, "macos")

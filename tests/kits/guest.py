@@ -1,4 +1,4 @@
-"""A virtual machine with Debian's stock kernel and systemd, in qemu without KVM and without a network. `tools/guest.sh` builds its disk.
+"""A virtual machine with Debian's stock kernel and systemd, in qemu without KVM and without a network. `tools/machines/guest.sh` builds its disk.
 
 The host reaches the guest by one ssh connection over a serial port, and each command is a session of that connection. The guest's clock counts
 instructions, so a busy host causes no timeout in there. The disk is never changed: each boot starts from the same state.
@@ -89,7 +89,7 @@ def _built(suite: str, kind: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not run or record.read_text() != run:
             install_packages("vm")
-            subprocess.run([ROOT / "tools/guest.sh", suite, kind], stdout=subprocess.DEVNULL, check=True)
+            subprocess.run([ROOT / "tools/machines/guest.sh", suite, kind], stdout=subprocess.DEVNULL, check=True)
             record.write_text(run)
     return folder
 

@@ -1,6 +1,6 @@
 """The table of methods by callers: who may call what, on every server of a node.
 
-`tests/t5_system/test_guards.py` makes each call of each row as each caller, by `kits.direct`, and compares the outcomes with the cells.
+`tests/t5_system/vo/test_guards.py` makes each call of each row as each caller, by `kits.direct`, and compares the outcomes with the cells.
 `tests/t0_pure/test_method_table.py` fails for a method without a row.
 
 A row's parameters name something that belongs to *member*: a job on the core node, a volume with a file, a service, a reservation. The
@@ -699,7 +699,7 @@ AT_THE_CORE = (
 SITE_CALLERS = ("nobody", "member", "node", "sitenode", "head", "core")
 """A personal node is tried, too, and has the cells of `nobody`."""
 SITE_TABLES = {"n2": AT_A_HEAD, "n1": AT_THE_CORE}
-"""By the node that is called, in the lab of `tests/t5_system/test_sites.py`. `head` is n2, `sitenode` is in its site, and `node` is not."""
+"""By the node that is called, in the lab of `tests/t5_system/sites/test_sites.py`. `head` is n2, `sitenode` is in its site, and `node` is not."""
 
 TABLES: dict[str, tuple[Row, ...]] = {
     "xosd": XOSD,

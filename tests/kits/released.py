@@ -1,4 +1,4 @@
-"""The released versions, and the grids that they left in tests/released (`tools/keep_grid.sh`).
+"""The released versions, and the grids that they left in tests/released (`tools/releases/keep_grid.sh`).
 
 `python -m kits.released CHECKOUT` prints what a checkpoint depends on that this machine makes with that checkout.
 """
@@ -70,7 +70,7 @@ def this_maker(software: Path = ROOT) -> Maker:
 
 def checkout(release: Release) -> Path:
     """Return the checkout of a release, which is set up at its first use. Skips the test in a clone that lacks the commit."""
-    done = subprocess.run([ROOT / "tools/released.sh", str(release)], capture_output=True, text=True, check=False)
+    done = subprocess.run([ROOT / "tools/releases/released.sh", str(release)], capture_output=True, text=True, check=False)
     if done.returncode == 3:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stderr

@@ -163,7 +163,7 @@ def breaks(old: Surface, new: Surface) -> list[str]:
 def static(software: Path = ROOT) -> Surface:
     """Return the commands, errors and Python names of a checkout."""
     env = {**os.environ, "PYTHONPATH": str(software / "src")}
-    return parse(subprocess.check_output([sys.executable, ROOT / "tools/surface.py"], env=env, text=True))
+    return parse(subprocess.check_output([sys.executable, ROOT / "tools/releases/surface.py"], env=env, text=True))
 
 
 def fields(value: object, path: str = "") -> Iterator[str]:

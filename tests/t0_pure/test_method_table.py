@@ -16,7 +16,7 @@ from xtreemos.infra.kept.model import PREFIX
 SOURCE = Path(__file__).parents[2] / "src/xtreemos"
 HOW = """these methods have no row in tests/kits/methods.py, the table of who may call what: {}.
 Add a line like those of its neighbours: Row(NAME, CELLS, lambda s: PARAMETERS). CELLS has one sign for each of `{}`:
-+ for a caller who gets past the guard, else the letter of the refusal. Check it with: pytest tests/t5_system/test_guards.py"""
++ for a caller who gets past the guard, else the letter of the refusal. Check it with: pytest tests/t5_system/vo/test_guards.py"""
 HANDLERS = re.compile(r"\[str, (Handler|Method|Question|Callable\[\[ServerCall\])")
 RPC = [server for server in methods.TABLES if server not in ("manager", "logs", "subjects")]
 

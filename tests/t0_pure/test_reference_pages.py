@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 import pytest
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tools"))
+sys.path.insert(0, str(ROOT / "tools/manual"))
 import reference  # noqa: E402  # tools are scripts, not a package
 import reference_wire  # noqa: E402
 
@@ -17,11 +17,11 @@ import reference_wire  # noqa: E402
 @pytest.mark.parametrize("name", reference.WRITERS)
 def test_the_page_is_up_to_date(name):
     written = (reference.PAGES / f"{name}.md").read_text()
-    assert written == reference.WRITERS[name](), "run `python tools/reference.py`"
+    assert written == reference.WRITERS[name](), "run `python tools/manual/reference.py`"
 
 
 def test_the_table_of_features_by_release_is_up_to_date():
-    assert reference.UPGRADING.read_text() == reference.upgrading(), "run `python tools/reference.py`"
+    assert reference.UPGRADING.read_text() == reference.upgrading(), "run `python tools/manual/reference.py`"
 
 
 def test_every_method_that_a_node_serves_is_on_the_page():

@@ -1,4 +1,4 @@
-"""No command, option, error code or Python name of a released version is gone. `--json` fields: tests/t5_system/test_surface.py."""
+"""No command, option, error code or Python name of a released version is gone. `--json` fields: tests/t5_system/install/test_surface.py."""
 
 import pytest
 

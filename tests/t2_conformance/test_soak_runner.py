@@ -170,7 +170,7 @@ def test_the_case_that_a_mark_names_runs_that_test():
     commands = {case.name: case.command for case in CASES}
     files = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("*.py")]
     marks = [(path, name) for path in files for name in named_cases((ROOT / path).read_text())]
-    assert (Path("tests/t5_system/test_routers.py"), "routers") in marks
+    assert (Path("tests/t5_system/network/test_routers.py"), "routers") in marks
     for path, name in marks:
         assert name in commands, f"{path} names no case of the table"
         words = shlex.split(commands[name])

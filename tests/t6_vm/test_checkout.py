@@ -9,11 +9,11 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(LONG_S)]
 
 IN_CHECKOUT = "cd /root/xtreemos; export LANG=C.UTF-8"
 GROUP_TESTS = {
-    "test_jobd.py": "limit or fork_bomb or whole_tree or dead_jobd or leaves_nothing",
-    "test_jobd_restore.py": "ids_mounts or device or kernel_objects or tcp_conn or terminal",
-    "test_sandbox.py": "control_group",
-    "test_lab_machines.py": "machine_of_its_own or frozen or power_cut or crashed or died or delay",
-    "test_spares.py": "share_sandboxes or page_cache",
+    "sandbox/test_jobd.py": "limit or fork_bomb or whole_tree or dead_jobd or leaves_nothing",
+    "sandbox/test_jobd_restore.py": "ids_mounts or device or kernel_objects or tcp_conn or terminal",
+    "sandbox/test_sandbox.py": "control_group",
+    "lab/test_lab_machines.py": "machine_of_its_own or frozen or power_cut or crashed or died or delay",
+    "sandbox/test_spares.py": "share_sandboxes or page_cache",
 }
 
 

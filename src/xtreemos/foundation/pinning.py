@@ -5,7 +5,7 @@ its `from xtreemos... import` statements can still reach, and later imports thos
 another release is refused. The packages also keep each release in a directory of its own (packaging/README.md).
 
 Agents of release 0.4 or older pin nothing. The modules that they import late begin by importing this one, whose last line refuses
-those of release 0.3 or older. They must work inside an agent of 0.4, as `tests/t5_system/test_replaced_software.py` checks.
+those of release 0.3 or older. They must work inside an agent of 0.4, as `tests/t5_system/install/test_replaced_software.py` checks.
 This module may use only those parts of ours that every release has.
 """
 

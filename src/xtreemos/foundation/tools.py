@@ -1,7 +1,7 @@
 """Where the programs of others are that we start: crun, CRIU, nats-server, sshd, and our own native ones.
 
 Knows the three ways to have this software: a checkout, wherever it is mounted (build/tools and build/bin, by tools/setup.sh); a wheel
-(programs in the package, by setup.py); a package (a wheel with its own Python and tools, by tools/package.sh). What is not there is
+(programs in the package, by setup.py); a package (a wheel with its own Python and tools, by tools/packaging/package.sh). What is not there is
 looked for along PATH. Must not know what the programs are for.
 """
 

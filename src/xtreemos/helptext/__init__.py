@@ -1,7 +1,7 @@
 """The help of all commands, in one format. It is imported only when somebody asks for help.
 
 `model.Page` describes a command, whichever library parses it: `from_argparse` makes the page of a command of the agent, and
-`cli/help_pages.py` that of a typer command. `layout.render` prints a page, and tools/reference.py writes the reference from it.
+`cli/help_pages.py` that of a typer command. `layout.render` prints a page, and tools/manual/reference.py writes the reference from it.
 `outlines` has the examples and the sections of the large commands.
 
 A running agent may import this package after an upgrade has replaced the files, so it depends on no other package of ours.

@@ -1,4 +1,4 @@
-"""Release numbers, and how listings show them. Real nodes of each release: `tests/t5_system/test_old_and_new.py`."""
+"""Release numbers, and how listings show them. Real nodes of each release: `tests/t5_system/install/test_old_and_new.py`."""
 
 import pytest
 

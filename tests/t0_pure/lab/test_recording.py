@@ -1,4 +1,4 @@
-"""The recording in docs/media is of today's demo. `python tools/record_demo.py` makes it anew."""
+"""The recording in docs/media is of today's demo. `python tools/manual/record_demo.py` makes it anew."""
 
 from __future__ import annotations
 

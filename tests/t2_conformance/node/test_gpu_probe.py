@@ -1,4 +1,4 @@
-"""Finding cards in a made-up /sys and /dev, and the driver's files. NVML itself is asked in `t5_system/test_gpus.py`."""
+"""Finding cards in a made-up /sys and /dev, and the driver's files. NVML itself is asked in `t5_system/sandbox/test_gpus.py`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 crun must not run from a file that a container might overwrite: started from any other place it copies itself into sealed memory and
 executes itself again. One copy that all starts share saves each of them that. A runtime in a private prefix is executed by the
-prefix's own loader (see tools/prefixed.c), so there the copy is of the loader.
+prefix's own loader (see tools/packaging/prefixed.c), so there the copy is of the loader.
 """
 
 from __future__ import annotations
