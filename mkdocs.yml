@@ -49,6 +49,7 @@ nav:
       - Software and hardware:
           - Software images: use/images.md
           - Containers inside jobs: use/containers.md
+          - Cores and threads: use/cores.md
           - GPUs: use/gpus.md
           - InfiniBand and RoCE: use/rdma.md
       - Your laptop:
@@ -65,6 +66,8 @@ nav:
       - Your share of the grid:
           - Control your queue: use/queue.md
           - Sharing the grid: use/sharing.md
+          - Preemption: use/preemption.md
+          - Owners' hours and maintenance: use/owners-hours.md
           - Usage: use/usage.md
           - Reservations: use/reservations.md
           - Learned needs and data locality: use/needs.md
@@ -97,6 +100,7 @@ nav:
           - Administrators of a VO: run/vo.md
           - Ways of logging in: run/login.md
           - Rules and budgets: run/rules.md
+          - Shares and caps: run/shares.md
           - Run a class: run/class.md
           - Mail and webhook: run/mail.md
           - Erase a person, dissolve a VO: run/ending.md
