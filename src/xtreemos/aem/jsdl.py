@@ -277,34 +277,103 @@ def _attribute(element: Element, name: str) -> str | None:
 
 _CURL = """_curl() { _u=$1; shift; printf 'url = "%s"\\n' "$_u" | curl -qfsS -g -K - --connect-timeout 30 --proto '=http,https,ftp,ftps' "$@"; }\n"""
 """The URL may hold a password, so it is in no command line: printf is the shell's own."""
+_COPY = """\
+_mode() { if [ -f "$1" ]; then echo "0$(stat -Lc %a "$1")"; else echo "$2"; fi; }
+_copy() {
+  _flag=$1 _from=$2 _to=$3 _part=$3.$XOS_JOB
+  shift 3
+  mkdir -p "$(dirname "$_to")" && (umask 077 && "$@" >"$_part") &&
+    if [ "$_flag" = append ] && [ -e "$_to" ]; then cat "$_part" >>"$_to" && rm "$_part"
+    else
+      _given=$(_mode "$_from" $((0666 & ~$(umask)))) _allowed=$(_mode "$_to" 0777)
+      chmod "$(printf %o $((_given & (_allowed | 0700) & 0777)))" "$_part" && mv -fT "$_part" "$_to"
+    fi || { rm -f "$_part"; false; }
+}
+"""
+"""`_copy FLAG FROM TO COMMAND...` brings the command's output into TO, whole or not at all.
+
+The file gets the mode of FROM, which is empty for a download, but gives group and others no right that the replaced file denied them.
+"""
+SUPERVISOR = """\
+_signals='HUP INT QUIT TERM USR1 USR2 ALRM VTALRM PROF XCPU ABRT' _pids= _received= _code=0 _env=
+! env --default-signal=INT true 2>/dev/null || _env='env --default-signal=INT,QUIT'
+_exec() { trap - INT QUIT; exec $_env sh -c 'exec "$@"' sh "$@"; }
+_watch() { { ulimit -c 0; _exec sleep 2147483647; } >/dev/null 2>&1 & _witness=$!; }
+_unwatch() { kill -s KILL "$_witness"; wait "$_witness"; } 2>/dev/null
+_pass() {
+  _received="$_received $1 "
+  sleep 0.2
+  _unwatch
+  [ "$(kill -l $?)" = "$1" ] || kill -s "$1" $_pids
+  _watch
+} 2>/dev/null
+_wait() {
+  _watch
+  for _signal in $_signals; do trap "_pass $_signal" "$_signal"; done
+  _deciding=$_pids _pause=0.02
+  while [ "$_pids" ]; do
+    sleep "$_pause"
+    _living= _pause=0.2
+    for _pid in $_pids; do
+      if kill -0 "$_pid"; then _living="$_living $_pid"
+      else wait "$_pid" || { _status=$?; case "$_deciding " in *" $_pid "*) _code=$_status _deciding=$_living ;; esac; }
+      fi
+    done
+    _pids=$_living
+  done 2>/dev/null
+  trap '' $_signals
+  _unwatch
+  trap - HUP INT QUIT TERM
+}
+_exit() {
+  if [ "$_code" -gt 128 ] && _signal=$(kill -l "$_code" 2>/dev/null); then
+    case $_received in *" $_signal "*) ulimit -c 0; trap - "$_signal"; kill -s "$_signal" $$ ;; esac
+  fi
+  exit "$_code"
+}
+"""
+"""Functions for a shell that stays the parent of a job's programs. Start each by `_exec PROGRAM & _pids="$_pids $!"`.
+
+- `_exec` undoes the shell's ignoring of INT and QUIT in the background: bash by `trap`, dash only with GNU `env`.
+- `_wait` sets `_code` to the failure of the earliest in `_pids`. It polls, because bash loses the status of a child that ends just as a
+  trapped signal interrupts `wait`.
+- `_pass` forwards a signal that only the shell got (`xos kill`), and not one that all processes got (`--all`), since many programs abort at
+  the second. An idle witness process tells the two apart: it dies of the latter. The pause lets the sender reach it.
+- `_exit` dies of a received signal that ended the program, so that a cancelled job does not count as failed.
+"""
 
 
-def script(job: Described, launcher: Sequence[str] = (), *, keeps_input: bool = False) -> str:
+def script(job: Described, command: Sequence[str] = (), *, keeps_input: bool = False) -> str:
     """Write what `sh` runs for a job with files: stage in, the program with its streams, stage out, delete.
 
     Its exit code is the program's, or 74 if that is 0 and a file could not be staged. It is one compound command, read whole before it begins.
-    `launcher` is a command that takes the program as its arguments. With `keeps_input`, the program reads the script's own input.
+    `command` starts the program, if that needs a launcher. With `keeps_input`, the program reads the script's own input.
     """
     streams = "" if keeps_input else f"<{_path(job.stdin or '/dev/null')}"
     streams += f" >{_path(job.stdout)}" if job.stdout else ""
     if job.stderr:
         streams += " 2>&1" if job.stderr == job.stdout else f" 2>{_path(job.stderr)}"
-    run = f"exec {shlex.join([*launcher, *(job.argv or ['true'])])} {streams}"
+    run = f"{shlex.join(command or job.argv or ['true'])} {streams}"
     if not job.staged:
-        return f"{{\n{run}\n}}\n"
+        return f"{{\nexec {run}\n}}\n"
     lines = [
         _CURL,
+        _COPY,
+        SUPERVISOR,
         *(f"{{ {_stage_in(one)}; }} || {{ {_failed(one, 'from', one.source)}; exit 74; }}\n" for one in job.staged if one.source),
     ]
     lines += [f"chmod u+x {_path(one.name)}\n" for one in job.staged if one.source and _path(one.name) in map(_path, job.argv[:1])]
-    lines.append(f"trap : USR1 USR2\n({run})\n_code=$?\n")  # such signals to the whole job are for the program
-    if any(one.delete for one in job.staged):  # homes are shared, so the job's file may be the original or the result itself
-        kept = " ".join(_file_of(url) for one in job.staged for url in (one.source, one.target) if url.startswith("file:"))
-        lines.append(f'_remove() {{ for _kept in {kept}; do [ ! "$1" -ef "$_kept" ] || return 0; done; rm -f "$1"; }}\n')
-    for one in job.staged:  # what could not be staged out is not deleted
-        out, remove = _stage_out(one) if one.target else "true", f"_remove {_path(one.name)}" if one.delete else "true"
-        lines.append(f'if {out}; then {remove}; else {_failed(one, "to", one.target)}; [ "$_code" != 0 ] || _code=74; fi\n')
-    return f'{{\n{"".join(lines)}exit "$_code"\n}}\n'
+    lines.append(f'{{ _exec <&9 9<&- {run} & }} 9<&0\n_pids=" $!"\n_wait\n')
+    # The arguments list the files to keep. Homes are shared, so the job's file may be the original or the result itself.
+    kept = " ".join(_file_of(url) for one in job.staged for url in (one.source, one.target) if url.startswith("file:"))
+    lines.append(f"set -- {kept}\n")
+    for one in job.staged:
+        if one.target:
+            failed = f'{_failed(one, "to", one.target)}; set -- "$@" {_path(one.name)}; [ "$_code" != 0 ] || _code=74'
+            lines.append(f"{{ {_stage_out(one)}; }} || {{ {failed}; }}\n")
+    if deleted := " ".join(_path(one.name) for one in job.staged if one.delete):
+        lines.append(f'for _file in {deleted}; do for _kept; do [ ! "$_file" -ef "$_kept" ] || continue 2; done; rm -f "$_file"; done\n')
+    return f"{{\n{''.join(lines)}_exit\n}}\n"
 
 
 def _path(name: str) -> str:
@@ -321,29 +390,25 @@ def _curl(url: str) -> str:
     return "_curl " + shlex.quote(url.replace("\\", "%5C").replace('"', "%22"))
 
 
-def _copy(origin: str, path: str, flag: str) -> str:
-    """Return the command that brings what `origin` prints into a file, whole or not at all: the two may be the same file."""
-    part = f'{path}."$XOS_JOB"'
-    put = f"cat {part} >>{path} && rm {part}" if flag == "append" else f"mv -fT {part} {path}"
-    return f'mkdir -p "$(dirname {path})" && {{ {origin} >{part} && {put} || {{ rm -f {part}; false; }}; }}'
-
-
 def _stage_in(one: Staged) -> str:
-    origin = f"cat {_file_of(one.source)}" if one.source.startswith("file:") else f"{_curl(one.source)} -L"
-    copy = _copy(origin, _path(one.name), one.flag)
-    if one.flag == "overwrite" and one.source.startswith("file:"):  # a copy onto itself would lose the file's mode
-        return f"[ {_file_of(one.source)} -ef {_path(one.name)} ] || {{ {copy}; }}"
-    return f"[ -e {_path(one.name)} ] || {{ {copy}; }}" if one.flag == "dontOverwrite" else copy
+    path = _path(one.name)
+    if one.source.startswith("file:"):
+        source = _file_of(one.source)
+        copy = f"[ {source} -ef {path} ] || _copy {one.flag} {source} {path} cat {source}"
+    else:
+        copy = f"_copy {one.flag} '' {path} {_curl(one.source)} -L"
+    return f"[ -e {path} ] || {copy}" if one.flag == "dontOverwrite" else copy
 
 
 def _stage_out(one: Staged) -> str:
+    path = _path(one.name)
     if one.target.startswith("file:"):
-        path = _file_of(one.target)
-        is_there, put = f"[ -e {path} ]", _copy(f"cat {_path(one.name)}", path, one.flag)
+        target = _file_of(one.target)
+        is_same, is_there, put = f"[ {path} -ef {target} ]", f"[ -e {target} ]", f"_copy {one.flag} {path} {target} cat {path}"
     else:
-        is_there = f"{_curl(one.target)} -I >/dev/null 2>&1"
-        put = f"{_curl(one.target)} --ftp-create-dirs{' --append' * (one.flag == 'append')} -T {_path(one.name)} >/dev/null"
-    return f"! {is_there} && {put}" if one.flag == "dontOverwrite" else put
+        is_same, is_there = "false", f"{_curl(one.target)} -I >/dev/null 2>&1"
+        put = f"{_curl(one.target)} --ftp-create-dirs{' --append' * (one.flag == 'append')} -T {path} >/dev/null"
+    return f"{is_same} || {{ ! {is_there} && {put}; }}" if one.flag == "dontOverwrite" else f"{is_same} || {put}"
 
 
 def _failed(one: Staged, way: str, url: str) -> str:

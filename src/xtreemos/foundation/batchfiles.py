@@ -113,7 +113,11 @@ def write(file: Path, content: bytes, mode: int) -> None:
     """Give a file this content, unless it has it. A job that runs the file meanwhile sees the old or the new one. Raises OSError."""
     if not file.exists() or file.read_bytes() != content:
         file.parent.mkdir(parents=True, exist_ok=True)
-        new = file.with_name(f".{file.name}.{os.getpid()}")
-        new.write_bytes(content)
-        new.chmod(mode)
-        new.replace(file)
+        new = file.with_name(f".{file.name}.{os.urandom(8).hex()}")  # jobs that share a home have the same process ids
+        try:
+            new.write_bytes(content)
+            new.chmod(mode)
+            new.replace(file)
+        except OSError:
+            new.unlink(missing_ok=True)
+            raise

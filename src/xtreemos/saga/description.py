@@ -71,8 +71,8 @@ class Description(Attributes):
     on: str | None = None
 
 
-def wanted(description: Description, reaches: Reaches = lambda _path: False) -> Wanted:
-    """Return the job of the grid that a description means.
+def wanted(description: Description, reaches: Reaches = lambda _path: False, folder: str = "") -> Wanted:
+    """Return the job of the grid that a description means. Relative local files start from `folder`, or from the current one.
 
     Raises:
         BadParameter: a value is wrong or missing. NotThere: the grid has no such thing.
@@ -87,7 +87,7 @@ def wanted(description: Description, reaches: Reaches = lambda _path: False) -> 
     )
     if layout.hosts > min(PARTS_MAX, len(set(description.candidate_hosts)) or PARTS_MAX):
         raise BadParameter(f"the job needs {layout.hosts} hosts, and cannot have so many", "raise processes_per_host")
-    files = staged(description.file_transfer or (), cleanup=str(description.cleanup) == "True", reaches=reaches)
+    files = staged(description.file_transfer or (), cleanup=str(description.cleanup) == "True", reaches=reaches, folder=folder)
     try:
         job = _program(description, layout)
         if description.interactive:
@@ -146,18 +146,20 @@ def _program(description: Description, layout: Processes) -> Wanted:
 
 def _launched(job: Wanted, layout: Processes, files: tuple[jsdl.Staged, ...], *, keeps_input: bool) -> Wanted:
     """Put the launcher before the program, and the staging around both. The streams are opened within the staging."""
-    argv, launcher = [*job.argv], layout.launcher()
-    if not (launcher or files):
+    argv = [*job.argv]
+    if layout == Processes() and not files:
         return job
     if "/" not in argv[0] and any(one.source and one.name in (argv[0], f"./{argv[0]}") for one in files):
         argv[0] = f"./{argv[0]}"
+    if argv[0].startswith("-"):  # the `exec` of bash would take it for an option
+        raise BadParameter(f"the executable {argv[0]!r:.80} looks like an option", "write its path, beginning with / or ./")
     job = dataclasses.replace(
         job, name=job.label.name, shown_as=" ".join(argv)[:LABEL_CHARS_MAX], env=layout.variables(argv, job.env)
     )
     if not files:
-        return dataclasses.replace(job, argv=[*launcher, *argv])
+        return dataclasses.replace(job, argv=layout.command(argv))
     described = jsdl.Described(argv, stdin=job.stdin, stdout=job.stdout, stderr=job.stderr or job.stdout, staged=files)
-    text = jsdl.script(described, launcher, keeps_input=keeps_input)
+    text = jsdl.script(described, layout.command(argv), keeps_input=keeps_input)
     return dataclasses.replace(job, argv=[], text=text, stdin=None, stdout=None, stderr=None)
 
 

@@ -151,8 +151,11 @@ class Job(Attributes):
     def __init__(self, service: Service, description: Description | None, native_id: str = "") -> None:
         self.service = service
         self._description = description
-        self._wanted = wanted(description, service.reaches) if description else None
+        self._folder = ""
         """Relative local files are those of the folder in which the job was created."""
+        with contextlib.suppress(FileNotFoundError):  # a job without such files needs no current folder
+            self._folder = os.getcwd()
+        self._wanted = wanted(description, service.reaches, self._folder) if description else None
         self._grid_id = native_id
         self._starting = threading.Lock()
         """Is taken by the one call of `run` that counts, and released only if that fails."""
@@ -232,6 +235,7 @@ class Job(Attributes):
         if self._wanted is None or not self._starting.acquire(blocking=False):
             raise IncorrectState("the job has begun already")
         try:
+            self._wanted = wanted(self.description, self.service.reaches, self._folder)  # the program may have changed it
             with _grid():
                 if self.description.interactive:
                     self._connection = Connection(self.service.jobs, self._wanted)

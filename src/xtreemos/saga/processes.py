@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from xtreemos.aem.jsdl import SUPERVISOR
 from xtreemos.saga.errors import BadParameter, NotThere
 
 PROCESSES_MAX = 1 << 16
@@ -17,25 +18,19 @@ MPI = frozenset({"mpi", "openmpi", "intelmpi", "mpich", "mpich1", "mpich2", "mpi
 PLAIN = frozenset({"", "none", "openmp"})
 _PROCESS_VARIABLE = "XOS_PROCESS_SCRIPT"
 _LAUNCHER = f"""\
-_each=$1 _script=${_PROCESS_VARIABLE} _number=1 _others=
+{SUPERVISOR}_each=$1 _script=${_PROCESS_VARIABLE} _number=1
 unset {_PROCESS_VARIABLE}
 shift
-trap : USR1 USR2
+{{ _exec "$@" <&9 9<&- & }} 9<&0
+_pids=" $!"
 while [ "$_number" -lt "$XOS_PROCESSES" ]; do
-  if [ "$_number" -lt "$_each" ]; then XOS_PROCESS=$_number "$@" &
-  else printf %s "$_script" | "$XOS_RSH" "p$((_number / _each))" "XOS_PROCESS=$_number exec sh" &
+  if [ "$_number" -lt "$_each" ]; then {{ XOS_PROCESS=$_number; _exec "$@"; }} &
+  else printf %s "$_script" | _exec "$XOS_RSH" "p$((_number / _each))" "XOS_PROCESS=$_number exec sh" &
   fi
-  _others="$_others $!" _number=$((_number + 1))
+  _pids="$_pids $!" _number=$((_number + 1))
 done
-(exec "$@")
-_code=$?
-trap '' USR1 USR2
-for _pid in $_others; do
-  wait "$_pid"
-  _other=$?
-  [ "$_code" != 0 ] || _code=$_other
-done
-exit "$_code"
+_wait
+_exit
 """
 """Takes the processes per host and the program. Other parts get their script as input, which keeps variables out of command lines."""
 _MPI_VARIABLES = {
@@ -60,12 +55,13 @@ class Processes:
         """How many nodes the job needs."""
         return -(-self.count // self.per_host)
 
-    def launcher(self) -> list[str]:
-        """Return the words that precede the program's."""
+    def command(self, argv: Sequence[str]) -> list[str]:
+        """Return the command that starts all processes of a program."""
         if not self.is_mpi:
-            return ["sh", "-c", _LAUNCHER, "saga", str(self.per_host)] if self.count > 1 else []
+            return ["sh", "-c", _LAUNCHER, "saga", str(self.per_host), *argv] if self.count > 1 else [*argv]
         slots = ",".join(f"p{index}:{self.per_host}" for index in range(self.hosts))
-        return ["mpirun", "-n", str(self.count), *(["-host", slots] if self.hosts > 1 else [])]
+        program = ["sh", "-c", f"exec {shlex.join(argv)}"]  # mpirun interprets `:` and some options even among a program's arguments
+        return ["mpirun", "-n", str(self.count), *(["-host", slots] if self.hosts > 1 else []), *program]
 
     def variables(self, argv: Sequence[str], env: Mapping[str, str]) -> dict[str, str]:
         """Return the launcher's variables, with which every process gets those of `env`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -17,35 +16,33 @@ Reaches = Callable[[str], bool]
 """Tells whether a path of this machine is the same file in a job."""
 
 
-def staged(directives: Sequence[str], *, cleanup: bool, reaches: Reaches) -> tuple[jsdl.Staged, ...]:
-    """Return the transfers, those before the job first. With `cleanup`, each of the job's files is deleted after its last transfer.
+def staged(directives: Sequence[str], *, cleanup: bool, reaches: Reaches, folder: str) -> tuple[jsdl.Staged, ...]:
+    """Return the transfers, those before the job first. With `cleanup`, the job's files are deleted after all transfers.
 
     Raises:
         BadParameter, IncorrectURL: a directive is wrong. NotThere: the job cannot reach a local file.
     """
-    found = sorted((_staged(one, reaches) for one in directives), key=lambda one: not one.source)
-    last = {os.path.normpath(one.name): index for index, one in enumerate(found)}
-    return tuple(dataclasses.replace(one, delete=cleanup and index in last.values()) for index, one in enumerate(found))
+    return tuple(sorted((_staged(one, cleanup, reaches, folder) for one in directives), key=lambda one: not one.source))
 
 
-def _staged(directive: str, reaches: Reaches) -> jsdl.Staged:
+def _staged(directive: str, cleanup: bool, reaches: Reaches, folder: str) -> jsdl.Staged:
     found = _DIRECTIVE.fullmatch(directive) if isinstance(directive, str) and directive.isprintable() else None
     if found is None:
         raise BadParameter(f"{directive!r:.80} is no file transfer", "write LOCAL > REMOTE, with one of >, >>, < and <<")
     local, operator, remote = found.groups()
-    url, name = _local_url(local, reaches), file_path(remote, str(GRID_FILES))
+    url, name = _local_url(local, reaches, folder), file_path(remote, str(GRID_FILES))
     flag = "append" if len(operator) == 2 else "overwrite"
     if operator == "<<" and url.startswith("http"):
         raise BadParameter("nothing can be appended by HTTP", "write <")
-    return jsdl.Staged(name, flag, False, *((url, "") if ">" in operator else ("", url)))
+    return jsdl.Staged(name, flag, cleanup, *((url, "") if ">" in operator else ("", url)))
 
 
-def _local_url(name: str, reaches: Reaches) -> str:
+def _local_url(name: str, reaches: Reaches, folder: str) -> str:
     """Return the URL by which the job reaches the submitter's file."""
     url = as_url(name)
     if url.scheme != "file" and url.scheme in jsdl.SCHEMES and url.host:
         return url.scheme + name[len(url.scheme) :].replace(" ", "%20")
-    path = os.path.realpath(file_path(name, str(GRID_FILES)))
+    path = os.path.realpath(os.path.join(folder, file_path(name, str(GRID_FILES))))
     if not reaches(path):
         raise NotThere(f"a job cannot reach {path}, which only this machine has", "keep the file in your grid home or in a volume")
     return str(of_path(path, "file:"))

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
 import socket
+import time
+from collections.abc import Callable
 from enum import IntEnum, IntFlag
-from typing import Self
+from typing import Self, TypeVar
 
 from xtreemos.saga.arguments import without_session
 from xtreemos.saga.attributes import SagaObject
@@ -18,6 +21,7 @@ from xtreemos.saga.url import Url
 __all__ = ["Activity", "Service", "Stream", "StreamState"]
 
 ANY_PORT = "tcp://127.0.0.1:0"
+_Result = TypeVar("_Result")
 
 
 class StreamState(IntEnum):
@@ -38,6 +42,55 @@ class Activity(IntFlag):
     EXCEPTION = 4
 
 
+_EVENTS = {Activity.READ: select.POLLIN, Activity.WRITE: select.POLLOUT, Activity.EXCEPTION: select.POLLPRI}
+
+
+class _Endpoint:
+    """A socket whose `close` wakes the waiting threads of this process. A shutdown would also end it for the processes of a forking server."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        connection.setblocking(False)
+        self.socket = connection
+        self._alarms: dict[socket.socket, int] = {}
+        """One for each waiting call, with the id of its process."""
+
+    def wait(self, what: Activity, timeout: float) -> Activity:
+        """Return which of these activities would not block; none after `timeout` seconds."""
+        broken = what & ~Activity.EXCEPTION or what
+        alarm, woken = socket.socketpair()
+        with alarm, woken:
+            self._alarms[alarm] = os.getpid()
+            try:
+                if (number := self.socket.fileno()) < 0:
+                    return broken
+                poll = select.poll()
+                poll.register(woken, select.POLLIN)
+                poll.register(number, sum(event for kind, event in _EVENTS.items() if what & kind))
+                found = dict(poll.poll(None if timeout < 0 else min(timeout * 1000, 2**31 - 1)))
+            finally:
+                del self._alarms[alarm]
+        return Activity(sum(kind for kind, event in _EVENTS.items() if found.get(number, 0) & event)) or (broken if found else Activity(0))
+
+    def when_ready(self, what: Activity, call: Callable[[], _Result], timeout: float = FOREVER) -> _Result:
+        """Repeat a call of the socket until it does not block. Raises OSError, such as TimeoutError."""
+        end_s = time.monotonic() + timeout
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                return call()
+            left_s = end_s - time.monotonic()
+            if timeout >= 0 >= left_s:
+                raise TimeoutError
+            self.wait(what, left_s)
+
+    def close(self) -> None:
+        """Close this process's descriptor. May be repeated."""
+        self.socket.close()
+        for alarm, pid in self._alarms.copy().items():
+            if pid == os.getpid():
+                with contextlib.suppress(OSError):  # the call has ended meanwhile
+                    alarm.shutdown(socket.SHUT_WR)
+
+
 class Stream(SagaObject):
     """One connection to `tcp://HOST:PORT`."""
 
@@ -47,7 +100,7 @@ class Stream(SagaObject):
         self.session, urls = without_session(url, session)
         self.url = Url(urls[0] if urls else "")
         self._place = _place(self.url)
-        self._socket = accepted
+        self._endpoint = _Endpoint(accepted) if accepted else None
         self.state = StreamState.OPEN if accepted else StreamState.NEW
 
     def connect(self, timeout: float = FOREVER) -> Self:
@@ -55,26 +108,25 @@ class Stream(SagaObject):
         if self.state != StreamState.NEW:
             raise IncorrectState("the stream was connected already")
         try:
-            self._socket = socket.create_connection(self._place, None if timeout < 0 else timeout)
+            self._endpoint = _Endpoint(socket.create_connection(self._place, None if timeout < 0 else timeout))
         except OSError as error:
             self.state = StreamState.ERROR
             raise of_files(error) from error
-        self._socket.settimeout(None)
         self.state = StreamState.OPEN
         return self
 
     def wait(self, what: Activity = Activity.READ, timeout: float = FOREVER) -> Activity:
         """Wait until one of these is possible; return which are, none after `timeout` seconds."""
-        one = [self._open()]
-        reads, writes, fails = (one if what & kind else [] for kind in (Activity.READ, Activity.WRITE, Activity.EXCEPTION))
-        found = select.select(reads, writes, fails, None if timeout < 0 else timeout)
-        return Activity(sum(kind for kind, ready in zip((1, 2, 4), found, strict=True) if ready))
+        return self._open().wait(Activity(what), timeout)
 
     def read(self, size: int = 1 << 16) -> bytes:
         """Return what has come, at most so many bytes; b"" when the other side has ended."""
+        endpoint = self._open()
         try:
-            data = self._open().recv(size)
+            data = endpoint.when_ready(Activity.READ, lambda: endpoint.socket.recv(size))
         except OSError as error:
+            if self.state == StreamState.CLOSED:
+                return b""
             self._drop()
             raise of_files(error) from error
         if not data:
@@ -83,19 +135,25 @@ class Stream(SagaObject):
 
     def write(self, data: bytes) -> int:
         """Send all of it; return how many bytes that were."""
+        endpoint, rest = self._open(), memoryview(data).cast("B")
+
+        def send() -> int:
+            return endpoint.socket.send(rest)
+
         try:
-            self._open().sendall(data)
+            while rest:
+                rest = rest[endpoint.when_ready(Activity.WRITE, send) :]
         except OSError as error:
             self._drop()
             raise of_files(error) from error
         return len(data)
 
     def close(self, timeout: float = 0.0) -> None:
-        """End it, and the calls that wait on it. May be repeated."""
+        """End it in this process, and the calls that wait on it. May be repeated."""
         del timeout
         self.state = StreamState.CLOSED
-        if self._socket is not None:
-            _close(self._socket)
+        if self._endpoint is not None:
+            self._endpoint.close()
 
     def _drop(self) -> None:
         if self.state == StreamState.OPEN:
@@ -107,10 +165,10 @@ class Stream(SagaObject):
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _open(self) -> socket.socket:
-        if self.state != StreamState.OPEN or self._socket is None:
+    def _open(self) -> _Endpoint:
+        if self.state != StreamState.OPEN or self._endpoint is None:
             raise IncorrectState(f"the stream is {self.state.name.lower()}")
-        return self._socket
+        return self._endpoint
 
 
 class Service(SagaObject):
@@ -119,40 +177,32 @@ class Service(SagaObject):
     def __init__(self, url: str | Url | Session = ANY_PORT, session: Session | str | Url | None = None) -> None:
         self.session, urls = without_session(url, session)
         try:
-            self._listener = socket.create_server(_place(Url(urls[0] if urls else ANY_PORT)))
+            self._listener = _Endpoint(socket.create_server(_place(Url(urls[0] if urls else ANY_PORT))))
         except OSError as error:
             raise of_files(error) from error
-        host, port = self._listener.getsockname()[:2]
+        host, port = self._listener.socket.getsockname()[:2]
         self.url = Url(f"tcp://{host}:{port}")
 
     def serve(self, timeout: float = FOREVER) -> Stream:
         """Wait for somebody, and return the stream to him. Raises Timeout."""
-        self._listener.settimeout(None if timeout < 0 else timeout)
         try:
-            accepted, _ = self._listener.accept()
-        except (TimeoutError, BlockingIOError):
+            accepted, _ = self._listener.when_ready(Activity.READ, self._listener.socket.accept, timeout)
+        except TimeoutError:
             raise Timeout(f"nobody connected within {timeout:g} s") from None
         except OSError as error:
             raise of_files(error) from error
-        accepted.settimeout(None)
         return Stream("tcp://{}:{}".format(*accepted.getpeername()[:2]), self.session, accepted=accepted)
 
     def close(self, timeout: float = 0.0) -> None:
         """Take no more. May be repeated."""
         del timeout
-        _close(self._listener)
+        self._listener.close()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_error: object) -> None:
         self.close()
-
-
-def _close(connection: socket.socket) -> None:
-    """Close a socket. Only the shutdown wakes the threads that wait on it."""
-    with connection, contextlib.suppress(OSError):  # it is closed or disconnected already
-        connection.shutdown(socket.SHUT_RDWR)
 
 
 def _place(url: Url) -> tuple[str, int]:

@@ -238,6 +238,20 @@ static void death(void)
     saga_free(fifo), saga_free(other);
 }
 
+static pthread_mutex_t own_lock = PTHREAD_MUTEX_INITIALIZER;
+
+static void take_own_lock(void)
+{
+    CHECK(!pthread_mutex_trylock(&own_lock)); /* a real handler would wait for ever */
+}
+
+/* The start of the bridge needs no lock that a fork of the program takes. */
+static void fork_handlers(void)
+{
+    CHECK(!pthread_atfork(take_own_lock, NULL, NULL) && !pthread_mutex_lock(&own_lock));
+    saga_free(open_file("a", NEW_FILE));
+}
+
 static void forks(void)
 {
     saga_file *file = open_file("a", NEW_FILE);
@@ -375,6 +389,7 @@ int main(int argc, char **argv)
     SCENARIO(threads);
     SCENARIO(death);
     SCENARIO(forks);
+    SCENARIO(fork_handlers);
     SCENARIO(descriptors);
     SCENARIO(orphan);
     SCENARIO(absent);

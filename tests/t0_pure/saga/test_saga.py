@@ -62,7 +62,7 @@ def test_every_state_of_a_job_has_a_word():
         ({"SPMDVariation": "OpenMP", "ThreadsPerProcess": "4"}, {"argv": ["fit"], "env": {"OMP_NUM_THREADS": "4"}}),
         (
             {"SPMDVariation": "http://www.ogf.org/jsdl/2007/02/jsdl-spmd/MPI", "TotalCPUCount": "4", "ProcessesPerHost": "2"},
-            {"argv": ["mpirun", "-n", "4", "-host", "p0:2,p1:2", "fit"], "nodes": 2, "cpus": 2},
+            {"argv": ["mpirun", "-n", "4", "-host", "p0:2,p1:2", "sh", "-c", "exec fit"], "nodes": 2, "cpus": 2},
         ),
         ({"Interactive": "True", "Input": "in", "Output": "out"}, {"stdin": None, "stdout": None}),
         ({"JobStartTime": "1800000000"}, {"begin_at": 1800000000}),
@@ -87,6 +87,7 @@ def test_a_description_becomes_a_job(said, fields):
     [
         ({"executable": ""}, saga.BadParameter),
         ({"interactive": True, "job_start_time": 1}, saga.BadParameter),
+        ({"executable": "--app", "spmd_variation": "MPI"}, saga.BadParameter),
         ({"spmd_variation": "PVM"}, saga.NotImplemented),
         ({"number_of_processes": 2.5}, saga.BadParameter),
         ({"number_of_processes": 5000}, saga.BadParameter),

@@ -25,3 +25,13 @@ def test_the_command_waits_for_the_home_and_says_so(tmp_path, monkeypatch, capsy
     assert commands.main(["path"]) == code
     out, err = capsys.readouterr()
     assert (os.path.exists(f"{out.strip()}/sbatch"), err.count("waiting"), "Errno" in err) == (not code, 1, False)
+
+
+def test_writers_with_the_same_process_id_do_not_collide(tmp_path, monkeypatch):
+    def write_meanwhile(_path, _mode):
+        monkeypatch.undo()
+        batchfiles.write(tmp_path / "jar", b"second", 0o644)
+
+    monkeypatch.setattr(type(tmp_path), "chmod", write_meanwhile)
+    batchfiles.write(tmp_path / "jar", b"first", 0o644)
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"jar": b"first"}

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import signal
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
-from kits.grid import WAIT_S
+from kits.grid import WAIT_S, until
 from xtreemos import saga
 from xtreemos.errors import TryLater
 from xtreemos.jobs import model
@@ -69,6 +73,93 @@ def test_a_staged_program_runs_and_a_missing_file_fails_the_job(run, tmp_path):
     assert (done.returncode, done.stdout, "in could not be staged from" in done.stderr) == (74, "", True)
 
 
+def test_staging_keeps_modes_and_opens_no_private_file(run, tmp_path):
+    for name, mode in {"secret": 0o600, "tool": 0o4755, "private": 0o600, "log": 0o640}.items():
+        (tmp_path / name).write_text("a")
+        (tmp_path / name).chmod(mode)
+    directives = ["secret > secret", "tool >> tool", "copy < tool", "private < tool", "log << tool", "new << secret"]
+    assert run("true", file_transfer=directives).returncode == 0
+    modes = {"work/secret": 0o600, "work/tool": 0o755, "copy": 0o755, "private": 0o700, "log": 0o640, "new": 0o600}
+    assert {name: (tmp_path / name).stat().st_mode & 0o7777 for name in modes} == modes
+
+
+def test_a_file_is_not_appended_to_itself(run, tmp_path):
+    (tmp_path / "log").write_text("a")
+    assert run("printf b >>log", folder=".", file_transfer=["log >> log", "log << ./log"]).returncode == 0
+    assert (tmp_path / "log").read_text() == "ab"
+
+
+def test_cleanup_spares_a_file_if_any_of_its_transfers_has_failed(run, tmp_path):
+    directives = ["rsh/no < out", "copy < ./out", "rsh > in"]
+    assert run("echo work >out", file_transfer=directives, cleanup="True").returncode == 74
+    assert (os.listdir("work"), (tmp_path / "copy").read_text()) == (["out"], "work\n")
+
+
+@pytest.mark.needs("mpirun")
+def test_mpirun_interprets_no_argument(run):
+    arguments = [":", "echo", "-am", "x", "--mca", "a", "b", "$c '"]
+    as_root = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    done = run("", executable="printf", arguments=[r"%s\n", *arguments], spmd_variation="MPI", environment=as_root)
+    assert done.stdout.splitlines() == arguments
+
+
+HANDLER = """
+import os, signal, sys
+number, me = int(sys.argv[1]), os.environ.get("XOS_PROCESS", "0")
+assert signal.getsignal(number) != signal.SIG_IGN
+signal.signal(number, signal.SIG_DFL)
+signal.pthread_sigmask(signal.SIG_BLOCK, [number] if sys.argv[2] == "handle" else [])
+open(f"ready{me}", "w").close()
+signal.sigwait([number]) if sys.argv[2] == "handle" else signal.pause()
+print("twice" if signal.sigtimedwait([number], 0.8) else "once")
+sys.exit(3)
+"""
+
+
+def _is_idle(pid):
+    """Tell whether a process and all below it sleep, so that each shell has set its traps."""
+    with contextlib.suppress(OSError):
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] == "S" and all(map(_is_idle, children))
+    return False
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+@pytest.mark.parametrize(
+    ("number", "send", "reaction", "count"),
+    [
+        (signal.SIGTERM, os.killpg, "handle", 1),
+        (signal.SIGTERM, os.kill, "handle", 2),
+        (signal.SIGINT, os.killpg, "handle", 2),
+        (signal.SIGINT, os.kill, "handle", 2),
+        (signal.SIGHUP, os.killpg, "handle", 2),
+        (signal.SIGUSR1, os.kill, "handle", 1),
+        (signal.SIGTERM, os.killpg, "die", 2),
+        (signal.SIGTERM, os.kill, "die", 2),
+    ],
+)
+def test_a_signal_reaches_each_process_once_and_files_are_staged_out(tmp_path, monkeypatch, shell, number, send, reaction, count):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "sh").symlink_to(shutil.which(shell))
+    description = Description(sys.executable, ["-c", HANDLER, str(int(number)), reaction], processes_per_host=count)
+    description.output, description.error, description.file_transfer = "out", "err", ["result < out"]
+    text = script(wanted(description, lambda _path: True), is_personal=True)
+    env = {"PATH": f"{tmp_path}:{os.defpath}", "XOS_JOB": "jabc", "XOS_PERSONAL_JOB": str(tmp_path)}
+    with subprocess.Popen(["env", "--default-signal", "sh", "-c", text], env=env, start_new_session=True) as job:
+        try:
+            until(lambda: len(list(tmp_path.glob("ready*"))) == count and _is_idle(job.pid))
+            send(job.pid, number)
+            ended = job.wait(WAIT_S), (tmp_path / "result").read_text()
+            assert ended == ((3, "once\n" * count) if reaction == "handle" else (-number, ""))
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(job.pid, signal.SIGKILL)
+
+
+def test_a_program_that_a_signal_of_its_own_ends_reports_128_more(run):
+    assert run("kill -s USR1 $$", processes_per_host=2).returncode == 128 + signal.SIGUSR1
+
+
 class SlowJobs:
     """In place of `xtreemos.jobs.Jobs`: one job, whose submission and end the test decides."""
 
@@ -76,7 +167,8 @@ class SlowJobs:
         self.entered, self.submitted, self.ended = threading.Semaphore(0), threading.Event(), threading.Event()
         self.refusals, self.count = [], 0
 
-    def submit(self, _wanted):
+    def submit(self, job):
+        self.wanted = job
         if self.refusals:
             raise self.refusals.pop()
         self.entered.release()
@@ -119,6 +211,18 @@ def test_a_job_is_submitted_once_and_a_waiting_call_blocks_no_other(monkeypatch)
     assert heard[-1] == 2
 
 
+def test_a_description_may_change_until_run_and_its_files_stay_those_of_the_first_folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
+    monkeypatch.setattr(saga.job.Service, "reaches", lambda _service, _path: True)
+    monkeypatch.chdir(tmp_path)
+    job = saga.job.Service().create_job(Description("true", file_transfer=["a > b"]))
+    job.get_description().wall_time_limit = 7
+    monkeypatch.chdir("/")
+    job.service.jobs.submitted.set()
+    submitted = job.run().service.jobs.wanted
+    assert (submitted.wall_s, f"{tmp_path}/a" in submitted.text) == (7, True)
+
+
 def test_a_signal_that_would_get_lost_is_refused(monkeypatch):
     monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
     with pytest.raises(saga.NotImplemented):
@@ -152,6 +256,30 @@ def test_closing_ends_the_calls_that_wait_on_a_stream():
         service.close()
         assert (reading.wait(WAIT_S), serving.wait(WAIT_S), serving.state) == (True, True, saga.FAILED)
         assert near.state == saga.stream.StreamState.CLOSED
+
+
+FORKING_SERVER = """
+import os
+from xtreemos import saga
+service = saga.stream.Service()
+near, far = saga.stream.Stream(service.url).connect(), service.serve()
+serving = saga.Task(service.serve).run()
+assert not serving.wait(0.1)
+if not os.fork():
+    service.close()
+    far.read()
+    far.write(bytes(1 << 24))
+    os._exit(0)
+far.close()
+near.write(b"a")
+assert sum(map(len, iter(near.read, b""))) == 1 << 24
+saga.stream.Stream(service.url).connect()
+serving.get_result()
+"""
+
+
+def test_closing_leaves_a_stream_open_in_the_other_process_of_a_fork():
+    subprocess.run([sys.executable, "-c", FORKING_SERVER], check=True, timeout=WAIT_S)
 
 
 def test_bad_handles_and_parameters_of_rpc_start_no_worker():

@@ -136,6 +136,24 @@ print(job.started >= ranks.job_start_time, sorted(job.execution_hosts), sorted(j
     assert lines == ["True ['n1', 'n2'] ['0 p0 a', '1 p0 a', '2 p1 a']"]
 
 
+def test_a_cancelled_job_has_its_grace_time_and_stages_out(program):
+    lines = program("""
+import time
+from pathlib import Path
+from xtreemos import saga
+for name, trap, hosts in (("one", "sleep 1; echo saved; exit 0", 1), ("dies", "-", 1), ("two", "sleep 1; echo saved; exit 0", 2)):
+    text = f"trap '{trap}' TERM; touch {name}.ready$XOS_PROCESS; while :; do sleep 0.1; done"
+    description = saga.job.Description("sh", ["-c", text], output=f"{name}.out", error="err", file_transfer=[f"{name} < {name}.out"])
+    description.number_of_processes, description.processes_per_host = 2, 2 // hosts
+    job = saga.job.Service().create_job(description).run()
+    while len(list(Path().glob(f"{name}.ready*"))) < 2: time.sleep(0.1)
+    job.cancel(20)
+    job.wait()
+    print(name, job.termsig, Path(name).read_text().split(), job.state)
+""")
+    assert lines == ["one None ['saved', 'saved'] Done", "dies 15 [] Canceled", "two 15 ['saved'] Canceled"]
+
+
 def test_rpc_says_why_a_call_failed(program):
     lines = program("""
 from xtreemos import saga

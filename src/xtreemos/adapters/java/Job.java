@@ -25,7 +25,10 @@ public final class Job extends Task<Void> implements Attributes {
         return ask(Values::text, "job.get_state_detail");
     }
 
-    /** Returns the exit code, unless the program still runs or was ended by a signal. */
+    /**
+     * Returns the exit code, unless the program still runs or was ended by a signal. A job with several processes or with file transfers
+     * reports 128+N if signal N has ended only its program, as in a crash.
+     */
     public OptionalInt getExitCode() throws SagaException {
         String code = ask(Values::text, "job.get_exit_code");
         return code.isEmpty() ? OptionalInt.empty() : OptionalInt.of(Integer.parseInt(code));

@@ -7,11 +7,13 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -273,18 +275,15 @@ static inline void bridge_release(struct bridge *bridge)
 
 static pthread_mutex_t current_lock = PTHREAD_MUTEX_INITIALIZER;
 static struct bridge *current;
-static __thread int is_starting; /* the fork is our own, and this thread has the lock already */
 
 static void before_fork(void)
 {
-    if (!is_starting)
-        pthread_mutex_lock(&current_lock);
+    pthread_mutex_lock(&current_lock);
 }
 
 static void after_fork(void)
 {
-    if (!is_starting)
-        pthread_mutex_unlock(&current_lock);
+    pthread_mutex_unlock(&current_lock);
 }
 
 static void after_fork_in_child(void)
@@ -324,6 +323,13 @@ static inline void become_bridge(int fd, const char *command)
     execv("/run/xos/app/bin/xos", words);
 }
 
+/* Fork without the handlers of pthread_atfork and without libc's locks. We hold `current_lock`, and another thread's fork() may hold those while it
+ * waits for ours. The child may call only async-signal-safe functions. This is _Fork(), which glibc has only since 2.34. */
+static inline pid_t bare_fork(void)
+{
+    return (pid_t)syscall(SYS_clone, (long)SIGCHLD, 0L, 0L, 0L, 0L);
+}
+
 /* Start the bridge as nobody's child, so that the caller's own wait() never meets it. Return its socket, or -1. */
 static inline int spawn(void)
 {
@@ -332,15 +338,13 @@ static inline int spawn(void)
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends))
         return -1;
     int ours = above_standard_streams(ends[0]), its = above_standard_streams(ends[1]);
-    is_starting = 1;
-    pid_t child = ours < 0 || its < 0 ? -1 : fork();
+    pid_t child = ours < 0 || its < 0 ? -1 : bare_fork();
     if (!child) {
         setsid(); /* Ctrl-C is the program's, also while Python starts */
-        if (!fork())
+        if (!bare_fork())
             become_bridge(its, command);
         _exit(0);
     }
-    is_starting = 0;
     close(its);
     if (child < 0) {
         close(ours);

@@ -143,7 +143,8 @@ saga_error saga_job_service_get_url(saga_job_service *service, char **url);
 saga_error saga_job_get_id(saga_job *job, char **id);
 saga_error saga_job_get_description(saga_job *job, saga_job_description **copy);
 saga_error saga_job_get_state_detail(saga_job *job, char **detail);
-/* The code is -1 if the program has not ended, if a signal has ended it, and after an error. */
+/* The code is -1 if the program has not ended, if a signal has ended it, and after an error.
+ * A job with several processes or with file transfers reports 128+N if signal N has ended only its program, as in a crash. */
 saga_error saga_job_get_exit_code(saga_job *job, int *code);
 saga_error saga_job_suspend(saga_job *job);
 saga_error saga_job_resume(saga_job *job);
