@@ -372,7 +372,9 @@ def script(job: Described, command: Sequence[str] = (), *, keeps_input: bool = F
             failed = f'{_failed(one, "to", one.target)}; set -- "$@" {_path(one.name)}; [ "$_code" != 0 ] || _code=74'
             lines.append(f"{{ {_stage_out(one)}; }} || {{ {failed}; }}\n")
     if deleted := " ".join(_path(one.name) for one in job.staged if one.delete):
-        lines.append(f'for _file in {deleted}; do for _kept; do [ ! "$_file" -ef "$_kept" ] || continue 2; done; rm -f "$_file"; done\n')
+        lines.append(
+            f'for _file in {deleted}; do for _kept; do [ ! "$_file" -ef "$_kept" ] || continue 2; done; rm -f "$_file"; done\n'
+        )
     return f"{{\n{''.join(lines)}_exit\n}}\n"
 
 

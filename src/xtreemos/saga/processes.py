@@ -60,7 +60,8 @@ class Processes:
         if not self.is_mpi:
             return ["sh", "-c", _LAUNCHER, "saga", str(self.per_host), *argv] if self.count > 1 else [*argv]
         slots = ",".join(f"p{index}:{self.per_host}" for index in range(self.hosts))
-        program = ["sh", "-c", f"exec {shlex.join(argv)}"]  # mpirun interprets `:` and some options even among a program's arguments
+        # mpirun interprets `:` and some options even among a program's arguments.
+        program = ["sh", "-c", f"exec {shlex.join(argv)}"]
         return ["mpirun", "-n", str(self.count), *(["-host", slots] if self.hosts > 1 else []), *program]
 
     def variables(self, argv: Sequence[str], env: Mapping[str, str]) -> dict[str, str]:

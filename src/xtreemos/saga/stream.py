@@ -69,7 +69,8 @@ class _Endpoint:
                 found = dict(poll.poll(None if timeout < 0 else min(timeout * 1000, 2**31 - 1)))
             finally:
                 del self._alarms[alarm]
-        return Activity(sum(kind for kind, event in _EVENTS.items() if found.get(number, 0) & event)) or (broken if found else Activity(0))
+        ready = Activity(sum(kind for kind, event in _EVENTS.items() if found.get(number, 0) & event))
+        return ready or (broken if found else Activity(0))
 
     def when_ready(self, what: Activity, call: Callable[[], _Result], timeout: float = FOREVER) -> _Result:
         """Repeat a call of the socket until it does not block. Raises OSError, such as TimeoutError."""

@@ -24,7 +24,10 @@ run) while [ "$1" != -- ]; do shift; done; shift; XOS_JOB=j1 exec "$@" ;;
 esac
 """
 WITH_THREADS = ["saga threads", "saga death", "saga interactive", "drmaa sessions"]
-OTHERS = [f"saga {name}" for name in ("large_file", "names", "attributes", "errors", "tasks", "forks", "fork_handlers", "descriptors", "logged_out")]
+OTHERS = [
+    f"saga {name}"
+    for name in ("large_file", "names", "attributes", "errors", "tasks", "forks", "fork_handlers", "descriptors", "logged_out")
+]
 
 pytestmark = pytest.mark.needs("gcc")
 
