@@ -1,4 +1,7 @@
-"""What a benchmark or a soak needs beside Python: Debian packages, installed when it first runs, small programs in C, and certificates."""
+"""What a benchmark or a soak needs beside Python: Debian packages, installed when it first runs, small programs in C, and certificates.
+
+`python bench/packages.py PURPOSE` installs one list of packages.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import venv
 from pathlib import Path
 
@@ -75,3 +79,7 @@ def disable_services(packages: list[str]) -> None:
         files = subprocess.run(["dpkg-query", "-L", *packages], check=False, capture_output=True, text=True).stdout
         if units := UNIT.findall(files):
             progress.run(["systemctl", "disable", *units], env={**os.environ, "SYSTEMD_OFFLINE": "1"})
+
+
+if __name__ == "__main__":
+    install_packages(sys.argv[1])

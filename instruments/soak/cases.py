@@ -27,7 +27,7 @@ JEPSEN = f"{PYTHON} -m instruments.fsjepsen register append names elect locked f
 CUTS = f"{PYTHON} -m instruments.fsjepsen append files register names locked replaced tail --faults power --copies 2"
 INSTALLS = f"{T5}/install/test_install_ways.py"
 PLATFORMS = f"{OWN_T5}/install/test_client_platforms.py"
-INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
+INSTALLS_PACKAGES = f"{PYTHON} bench/packages.py installs"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
 SOAK_PACKAGES = INSTALLS_PACKAGES.replace("installs", "soak")
 MPICH_PACKAGES = INSTALLS_PACKAGES.replace("installs", "mpich")

@@ -18,7 +18,6 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.packages import install_packages
 from kits.grid import ROOT, until
 
 BOOT_S = 1200.0  # by the host's clock, as is COMMAND_S: bounds for what hangs
@@ -88,7 +87,7 @@ def _built(suite: str, kind: str) -> Path:
     with record.open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not run or record.read_text() != run:
-            install_packages("vm")
+            subprocess.run([sys.executable, ROOT / "bench/packages.py", "vm"], check=True)
             subprocess.run([ROOT / "tools/machines/guest.sh", suite, kind], stdout=subprocess.DEVNULL, check=True)
             record.write_text(run)
     return folder

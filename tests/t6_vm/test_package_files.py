@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from bench.packages import self_signed
+from kits.mailbox import certificate_command
 from kits.packages import built, elf_files, glibc_needed
 
 COUNT_AUTHORITIES = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
@@ -57,7 +57,7 @@ def test_openssl_reads_no_settings_that_a_user_could_write(home):
 @pytest.mark.root
 @pytest.mark.parametrize("bundle", ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"])
 def test_python_trusts_the_systems_authorities_unless_the_user_names_others(home, tmp_path, bundle):
-    self_signed(tmp_path / "key", tmp_path / "authority")
+    subprocess.run(["sh", "-c", certificate_command(tmp_path / "authority", tmp_path / "key")], check=True, capture_output=True)
     script = f'mount -t tmpfs etc /etc; "$@"; install -D {tmp_path}/authority {bundle}; "$@"; SSL_CERT_FILE=/dev/null "$@"'
     assert printed("unshare", "--mount", "sh", "-ec", script, "sh", home / "bin/python", "-c", COUNT_AUTHORITIES) == "0\n1\n0"
 

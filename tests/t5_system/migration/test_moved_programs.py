@@ -27,7 +27,7 @@ def test_a_shell_a_server_and_a_database_move_three_times_and_leave_the_same_byt
 @pytest.mark.timeout(3000 if ALL else 400)
 def test_programs_move_three_times_and_leave_the_same_bytes(grid):
     if ALL:
-        subprocess.run([sys.executable, "-c", "import packages; packages.install_packages('moves')"], cwd=ROOT / "bench", check=True)
+        subprocess.run([sys.executable, ROOT / "bench/packages.py", "moves"], check=True)
     done = grid.sh(f"{grid.python} -m instruments.movable {'' if ALL else '--usual'}", timeout_s=2400 if ALL else 360)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
     assert done.stdout.count(b"| moves |") == sum(not one.stays and (ALL or one.usual) for one in PROGRAMS) >= 12
