@@ -118,6 +118,7 @@ nav:
   - Reference:
       - Commands: reference/commands.md
       - Job options: reference/options.md
+      - Node settings: reference/node.md
       - Environment variables: reference/settings.md
       - Errors: reference/errors.md
       - Limits: limits.md
