@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
+import selectors
 import socket
 import time
 from collections.abc import Callable
@@ -42,7 +42,9 @@ class Activity(IntFlag):
     EXCEPTION = 4
 
 
-_EVENTS = {Activity.READ: select.POLLIN, Activity.WRITE: select.POLLOUT, Activity.EXCEPTION: select.POLLPRI}
+_EVENTS = {Activity.READ: selectors.EVENT_READ, Activity.WRITE: selectors.EVENT_WRITE}
+"""An error of the connection makes it ready for both."""
+_WAIT_S_MAX = 2_000_000  # the system counts milliseconds in 31 bits
 
 
 class _Endpoint:
@@ -58,18 +60,20 @@ class _Endpoint:
         """Return which of these activities would not block; none after `timeout` seconds."""
         broken = what & ~Activity.EXCEPTION or what
         alarm, woken = socket.socketpair()
-        with alarm, woken:
+        with alarm, woken, selectors.DefaultSelector() as selector:
             self._alarms[alarm] = os.getpid()
             try:
-                if (number := self.socket.fileno()) < 0:
-                    return broken
-                poll = select.poll()
-                poll.register(woken, select.POLLIN)
-                poll.register(number, sum(event for kind, event in _EVENTS.items() if what & kind))
-                found = dict(poll.poll(None if timeout < 0 else min(timeout * 1000, 2**31 - 1)))
+                selector.register(woken, selectors.EVENT_READ)
+                if events := sum(event for kind, event in _EVENTS.items() if what & kind):
+                    selector.register(self.socket, events)
+                found = {key.fileobj: event for key, event in selector.select(None if timeout < 0 else min(timeout, _WAIT_S_MAX))}
+            except (ValueError, OSError):
+                if self.socket.fileno() >= 0:
+                    raise
+                return broken  # another thread has closed it
             finally:
                 del self._alarms[alarm]
-        ready = Activity(sum(kind for kind, event in _EVENTS.items() if found.get(number, 0) & event))
+        ready = Activity(sum(kind for kind, event in _EVENTS.items() if found.get(self.socket, 0) & event))
         return ready or (broken if found else Activity(0))
 
     def when_ready(self, what: Activity, call: Callable[[], _Result], timeout: float = FOREVER) -> _Result:

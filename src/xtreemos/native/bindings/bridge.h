@@ -310,10 +310,13 @@ static inline int above_standard_streams(int fd)
     return moved;
 }
 
-static inline void become_bridge(int fd, const char *command)
+/* Code between `bare_fork` and exec makes its system calls directly. A sanitizer's wrappers take locks, which another thread may have held. */
+#define IN_BARE_CHILD __attribute__((no_sanitize_thread, no_sanitize_address))
+
+IN_BARE_CHILD static inline void become_bridge(int fd, const char *command)
 {
     static char *const words[] = {"xos", "batch", "bridge", NULL};
-    if (dup2(fd, 0) < 0 || dup2(fd, 1) < 0)
+    if (syscall(SYS_dup3, fd, 0, 0) < 0 || syscall(SYS_dup3, fd, 1, 0) < 0)
         return;
     if (command && *command) {
         execvp(command, words);
@@ -325,13 +328,13 @@ static inline void become_bridge(int fd, const char *command)
 
 /* Fork without the handlers of pthread_atfork and without libc's locks. We hold `current_lock`, and another thread's fork() may hold those while it
  * waits for ours. The child may call only async-signal-safe functions. This is _Fork(), which glibc has only since 2.34. */
-static inline pid_t bare_fork(void)
+IN_BARE_CHILD static inline pid_t bare_fork(void)
 {
     return (pid_t)syscall(SYS_clone, (long)SIGCHLD, 0L, 0L, 0L, 0L);
 }
 
 /* Start the bridge as nobody's child, so that the caller's own wait() never meets it. Return its socket, or -1. */
-static inline int spawn(void)
+IN_BARE_CHILD static inline int spawn(void)
 {
     const char *command = secure_getenv("XOS_COMMAND");
     int ends[2];
@@ -340,10 +343,10 @@ static inline int spawn(void)
     int ours = above_standard_streams(ends[0]), its = above_standard_streams(ends[1]);
     pid_t child = ours < 0 || its < 0 ? -1 : bare_fork();
     if (!child) {
-        setsid(); /* Ctrl-C is the program's, also while Python starts */
+        syscall(SYS_setsid); /* Ctrl-C is the program's, also while Python starts */
         if (!bare_fork())
             become_bridge(its, command);
-        _exit(0);
+        syscall(SYS_exit_group, 0);
     }
     close(its);
     if (child < 0) {
