@@ -195,7 +195,7 @@ XOSD = (
     Row("dir.publish",          "F F F F F F F P P"),
     Row("dir.put",              "F F F F F F F + P", lambda s: {"key": "osd.n2", "value": b"no record"}, then="usage"),
     Row("site.token",           "F + + + + + + + +", then="try-later: head of a site"),
-    Row("site.topics",          "F + + + + + + + +", then="try-later: head of a site"),
+    Row("site.topics",          "F + + + F + F + +", then="try-later: head of a site"),
     Row("site.registry",        "F + + + + + + F F", then="try-later: head of a site"),
     Row("site.state",           "F F F F F F F F +"),
     Row("site.keys",            "F F F F F F F F F"),

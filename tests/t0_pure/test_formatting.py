@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tomllib
@@ -22,6 +23,11 @@ def formatted(name: str, source: str) -> str:
     return subprocess.run(argv, cwd=ROOT, input=source, capture_output=True, text=True, check=True).stdout
 
 
+def _ungrouped(name: str) -> str:
+    """Return a path without its folder by subject, which the old commit does not have."""
+    return re.sub(r"^(tests/t5_system|tools)/\w+/", r"\1/", name)
+
+
 def test_a_new_file_is_formatted_and_a_listed_one_is_left_alone():
     assert formatted("src/xtreemos/new.py", "x=1\n") == "x = 1\n"
     assert formatted(LISTED[0], "x=1\n") == "x=1\n"
@@ -38,4 +44,5 @@ def test_no_new_file_is_on_the_list():
     old = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
     if old.returncode:
         pytest.skip(f"this checkout lacks the commit {LAST_UNFORMATTED}")
-    assert not set(LISTED) - set(old.stdout.splitlines()), "run `make fmt` instead"
+    old_files = set(map(_ungrouped, old.stdout.splitlines()))
+    assert not [name for name in LISTED if _ungrouped(name) not in old_files], "run `make fmt` instead"

@@ -68,7 +68,7 @@ class Daemon:
         await asyncio.sleep(0.1)
         return 3
 
-xosd.Xosd = Daemon
+xosd.Xosd, xosd.load_roles = Daemon, lambda: None
 xosd.main()
 """
     done = subprocess.run([sys.executable, "-c", script, "--dir", str(tmp_path)], check=False, timeout=60)
