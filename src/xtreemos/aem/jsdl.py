@@ -283,16 +283,18 @@ _copy() {
   _flag=$1 _from=$2 _to=$3 _part=$3.$XOS_JOB
   shift 3
   mkdir -p "$(dirname "$_to")" && (umask 077 && "$@" >"$_part") &&
-    if [ "$_flag" = append ] && [ -e "$_to" ]; then cat "$_part" >>"$_to" && rm "$_part"
-    else
-      _given=$(_mode "$_from" $((0666 & ~$(umask)))) _allowed=$(_mode "$_to" 0777)
-      chmod "$(printf %o $((_given & (_allowed | 0700) & 0777)))" "$_part" && mv -fT "$_part" "$_to"
+    _given=$(_mode "$_from" $((0666 & ~$(umask)))) _allowed=$(_mode "$_to" 0777) &&
+    _bits=$(printf %o $((_given & (_allowed | 0700) & 0777))) &&
+    if [ "$_flag" != append ]; then chmod "$_bits" "$_part" && mv -fT "$_part" "$_to"
+    elif [ -e "$_to" ]; then cat "$_part" >>"$_to" && rm "$_part"
+    else (umask 077 && cat "$_part" >>"$_to") && chmod "$_bits" "$_to" && rm "$_part"
     fi || { rm -f "$_part"; false; }
 }
 """
 """`_copy FLAG FROM TO COMMAND...` brings the command's output into TO, whole or not at all.
 
 The file gets the mode of FROM, which is empty for a download, but gives group and others no right that the replaced file denied them.
+An append never renames, because another job may create TO at the same moment.
 """
 SUPERVISOR = """\
 _signals='HUP INT QUIT TERM USR1 USR2 ALRM VTALRM PROF XCPU ABRT' _pids= _received= _code=0 _env=

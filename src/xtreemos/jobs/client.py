@@ -98,7 +98,7 @@ def _demands(wanted: Wanted) -> list[str]:
 def _extras(wanted: Wanted) -> list[str]:
     """Return the options that a job can do without, and that an agent of an earlier release does not know."""
     notes = {**wanted.notes, **({LABEL_NOTE: " ".join(wanted.label.words())[:LABEL_CHARS_MAX]} if wanted.nodes > 1 else {})}
-    program = " ".join(wanted.argv)[:LABEL_CHARS_MAX] if wanted.kind == "python" and wanted.text is None else ""
+    program = " ".join(wanted.argv)[:LABEL_CHARS_MAX] if wanted.kind in {"python", "saga"} and wanted.text is None else ""
     options = {"--show-as": wanted.shown_as or program, "--requeue-signal": wanted.requeue_signal}
     return [
         *(f"--note={name}={value}" for name, value in notes.items()),

@@ -117,6 +117,15 @@ def of_grid(error: XosError) -> SagaException:
     return kind(error.message, error.hint)
 
 
+def is_outage(error: BaseException | None) -> bool:
+    """Tell whether an error of `of_grid` only means that the grid does not answer at present."""
+    return (
+        error is not None
+        and isinstance(cause := error.__cause__, XosError)
+        and cause.exit_code in {EXIT_TRY_LATER, EXIT_UNREACHABLE}
+    )
+
+
 def of_files(error: OSError) -> SagaException:
     """Return what SAGA calls an error of the file system."""
     kinds: dict[type[OSError], type[SagaException]] = {

@@ -8,10 +8,8 @@ import io
 import logging
 import os
 import secrets
-import signal
 import subprocess
 import threading
-import weakref
 from collections.abc import Iterator
 from typing import IO, Any
 
@@ -57,7 +55,7 @@ def _pipe(file: IO[bytes] | None) -> Pipe:
 
 
 class Connection:
-    """The `xos run` of one job. When this program exits, a job that still runs gets SIGHUP."""
+    """The `xos run` of one job. When this program ends, a job that still runs gets SIGHUP."""
 
     def __init__(self, jobs: Jobs, wanted: Wanted) -> None:
         """Start the job, and wait until it has reported its id. Raises XosError if it does not start."""
@@ -65,8 +63,7 @@ class Connection:
         argv, env = jobs.foreground_command(dataclasses.replace(wanted, setup=f'echo "{mark}$XOS_JOB" >&2\n'))
         process = subprocess.Popen(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0)
         self.stdin, self.stdout, self.stderr = map(_pipe, (process.stdin, process.stdout, process.stderr))
-        weakref.finalize(process, _hang_up, weakref.ref(process))
-        threading.Thread(target=process.wait, name="SAGA interactive job", daemon=True).start()
+        _guard(process)
         messages = []
         while (line := self.stderr.readline()) and mark.encode() not in line:
             messages.append(line)
@@ -83,8 +80,16 @@ class Connection:
             pipe.close()
 
 
-def _hang_up(reference: weakref.ref[subprocess.Popen[bytes]]) -> None:
-    """Its waiting thread keeps a running process alive, so this finds one only at the program's exit."""
-    if (process := reference()) is not None:
-        process.send_signal(signal.SIGHUP)
-        process.send_signal(signal.SIGCONT)
+def _guard(process: subprocess.Popen[bytes]) -> None:
+    """Hang up on `xos run` when this program ends, even by SIGKILL: a shell waits for the end of a pipe that only this program holds."""
+    argv = ["/bin/sh", "-c", 'read _; kill -s HUP "$0"; kill -s CONT "$0"', str(process.pid)]
+    watcher = subprocess.Popen(
+        argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True
+    )
+
+    def wait() -> None:
+        with watcher:
+            process.wait()
+            watcher.kill()
+
+    threading.Thread(target=wait, name="SAGA interactive job", daemon=True).start()

@@ -24,17 +24,21 @@ from xtreemos.jobs.model import State as GridState
 from xtreemos.saga.arguments import without_session
 from xtreemos.saga.attributes import Attributes, SagaObject
 from xtreemos.saga.description import MEGABYTE, Description, wanted
-from xtreemos.saga.errors import BadParameter, DoesNotExist, IncorrectState, NotThere, of_grid
+from xtreemos.saga.errors import BadParameter, DoesNotExist, IncorrectState, NotThere, is_outage, of_grid
 from xtreemos.saga.interactive import Connection, Pipe
 from xtreemos.saga.model import STATES, State
 from xtreemos.saga.session import Session
-from xtreemos.saga.task import FOREVER
+from xtreemos.saga.task import FOREVER, Task
 from xtreemos.saga.url import Url, job_vo
 
 __all__ = ["Description", "Job", "Service"]
 
 LOOK_S = 0.5
 """One look at all jobs of a service serves whoever asks within this time."""
+GLANCE_S = 2.0
+"""A call that must not block waits so long for a look."""
+KILL_S = 5.0
+"""`cancel` waits so long for the end of a job that has got SIGKILL. Its node may be unreachable."""
 METRICS: dict[str, Callable[[GridJob], Any]] = {
     "job.state": lambda job: STATES[job.state],
     "job.state_detail": lambda job: f"{job.state}: {job.reason}" if job.reason else str(job.state),
@@ -74,6 +78,9 @@ class Service(SagaObject):
         self._known: dict[str, GridJob] = {}
         self._look_s = float("-inf")
         self._changed = threading.Event()
+        self._glance_lock = threading.Lock()
+        self._glance: Task[dict[str, GridJob]] | None = None
+        self._glance_ends_s = 0.0
 
     def create_job(self, description: Description) -> Job:
         """Return a job that has not begun. Raises BadParameter, NotThere."""
@@ -116,13 +123,28 @@ class Service(SagaObject):
     def look(self) -> dict[str, GridJob]:
         """Return what the grid knows of all jobs, at most LOOK_S old."""
         with self._lock:
-            if self._changed.is_set() or time.monotonic() >= self._look_s + LOOK_S:
+            if not self.is_current():
                 self._changed.clear()
                 self._look_s = float("-inf")  # in case that the look fails
                 with _grid():
                     self._known = self.jobs.look()
                 self._look_s = time.monotonic()
             return self._known
+
+    def glance(self, job: str) -> GridJob | None:
+        """Return the latest that is known of a job. Unlike `look`, this neither blocks nor fails while the grid does not answer."""
+        if not self.is_current():
+            with self._glance_lock:
+                if self._glance is None or self._glance.state.is_end:
+                    self._glance, self._glance_ends_s = Task(self.look).run(), time.monotonic() + GLANCE_S
+                looking, left_s = self._glance, self._glance_ends_s - time.monotonic()
+            if looking.wait(max(left_s, 0.0)) and not is_outage(looking.exception):
+                looking.rethrow()
+        return self._known.get(job)
+
+    def is_current(self) -> bool:
+        """Tell whether the latest look is recent, and nothing was changed from here since it began."""
+        return not self._changed.is_set() and time.monotonic() < self._look_s + LOOK_S
 
     def forget(self) -> None:
         """Look anew next time: something was changed from here."""
@@ -159,6 +181,7 @@ class Job(Attributes):
         self._grid_id = native_id
         self._starting = threading.Lock()
         """Is taken by the one call of `run` that counts, and released only if that fails."""
+        self._has_ended = False
         self._connection: Connection | None = None
         self._watchers: dict[threading.Thread, threading.Event] = {}
 
@@ -251,16 +274,21 @@ class Job(Attributes):
 
     def wait(self, timeout: float = FOREVER) -> bool:
         """Wait until it has ended, so many seconds or (below 0) for ever; tell whether it has."""
-        with _grid():
-            ended = timeout != 0 and self.service.jobs.wait([self._begun()], None if timeout < 0 else timeout)
-        self.service.forget()
-        return ended or (timeout < LOOK_S and self._known().state.is_end)  # a short wait ends before `xos wait` has an answer
+        if timeout != 0:
+            with _grid():
+                if self.service.jobs.wait([self._begun()], None if timeout < 0 else timeout):
+                    self._has_ended = True
+            self.service.forget()
+        is_short = 0 <= timeout < LOOK_S  # such a wait ends before `xos wait` has an answer
+        if not self._has_ended and is_short and (known := self._glance()) and known.state.is_end:
+            self._has_ended = True
+        return self._has_ended
 
     def cancel(self, timeout: float = 5.0) -> None:
         """End it: it has so many seconds to do so by itself."""
         with _grid():
             self.service.jobs.cancel([self._begun()], max(timeout, 0.0))
-        self.service.forget()
+        self.wait(KILL_S)
 
     def signal(self, number: int) -> None:
         """Send a signal to all its processes. Raises NotThere for SIGUSR1 and SIGUSR2 if it has several hosts."""
@@ -345,7 +373,7 @@ class Job(Attributes):
     def _watch(self, metric: str, callback: Callback, last: Any, removed: threading.Event) -> None:
         has_ended = False
         while not has_ended:
-            known = self._known() if self._grid_id else None
+            known = self._glance() if self._grid_id else None
             value, has_ended = (METRICS[metric](known), known.state.is_end) if known else (last, False)
             if last is State.NEW and has_ended:  # it ran between two looks
                 value, has_ended = State.RUNNING, False
@@ -366,6 +394,11 @@ class Job(Attributes):
         if not self._grid_id:
             raise IncorrectState("the job has not begun", "call run() first")
         return self._grid_id
+
+    def _glance(self) -> GridJob | None:
+        """As `_known`, but during an outage return the earlier state, or None if no look has seen the job yet."""
+        known = self.service.glance(self._begun())
+        return self._known() if known is None and self.service.is_current() else known
 
     def _known(self) -> GridJob:
         known = self.service.look().get(self._begun())

@@ -116,6 +116,14 @@ class Task(SagaObject, Generic[T]):
             raise self.exception
 
 
+def _has_ended(task: Waitable) -> bool:
+    """Ask by `wait`, because the `state` of a job blocks and fails during an outage."""
+    try:
+        return task.wait(0)
+    except IncorrectState:  # another thread may still run it
+        return False
+
+
 class TaskContainer(SagaObject):
     """Tasks and jobs, to be run and waited for together."""
 
@@ -183,7 +191,7 @@ class TaskContainer(SagaObject):
     def _take_ended(self, mode: WaitMode) -> Waitable | None:
         """Other threads may add and take tasks meanwhile. Each task goes to one of them, because `pop` is atomic."""
         tasks = self._some()
-        ends = [task for task in tasks if task.state.is_end]
+        ends = [task for task in tasks if _has_ended(task)]
         if mode == WaitMode.ALL and len(ends) < len(tasks):
             return None
         return next((task for task in ends if self._tasks.pop(task.object_id, None) is not None), None)

@@ -16,6 +16,7 @@ import pytest
 
 from kits.grid import WAIT_S, until
 from xtreemos import saga
+from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import TryLater
 from xtreemos.jobs import model
 from xtreemos.jobs.script import script
@@ -81,6 +82,13 @@ def test_staging_keeps_modes_and_opens_no_private_file(run, tmp_path):
     assert run("true", file_transfer=directives).returncode == 0
     modes = {"work/secret": 0o600, "work/tool": 0o755, "copy": 0o755, "private": 0o700, "log": 0o640, "new": 0o600}
     assert {name: (tmp_path / name).stat().st_mode & 0o7777 for name in modes} == modes
+
+
+def test_an_append_keeps_what_another_job_creates_at_the_same_moment(run, tmp_path):
+    (tmp_path / "chmod").write_text(f'#!/bin/sh\necho other >>{tmp_path}/all; exec {shutil.which("chmod")} "$@"\n')
+    (tmp_path / "chmod").chmod(0o755)
+    assert run("echo own >part", file_transfer=["all << part"], environment={"PATH": f"{tmp_path}:{os.defpath}"}).returncode == 0
+    assert sorted((tmp_path / "all").read_text().split()) == ["other", "own"]
 
 
 def test_a_file_is_not_appended_to_itself(run, tmp_path):
@@ -165,7 +173,7 @@ class SlowJobs:
 
     def __init__(self, _vo):
         self.entered, self.submitted, self.ended = threading.Semaphore(0), threading.Event(), threading.Event()
-        self.refusals, self.count = [], 0
+        self.refusals, self.count, self.outages = [], 0, []
 
     def submit(self, job):
         self.wanted = job
@@ -177,6 +185,9 @@ class SlowJobs:
         return ["j1"]
 
     def look(self):
+        if self.outages:
+            assert self.outages.pop().wait(WAIT_S)
+            raise NoManager("the VO's job manager does not answer")
         state = model.State.DONE if self.ended.is_set() else model.State.RUNNING
         return {"j1": model.Job("j1", state, model.Label("saga", "x"), cpu_s=2.5 * self.ended.is_set())}
 
@@ -211,6 +222,24 @@ def test_a_job_is_submitted_once_and_a_waiting_call_blocks_no_other(monkeypatch)
     assert heard[-1] == 2
 
 
+def test_containers_and_callbacks_wait_out_an_outage_and_keep_their_timeouts(monkeypatch):
+    monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
+    job, container = saga.job.Service().create_job(Description("true")), saga.TaskContainer()
+    jobs, heard, given_up = job.service.jobs, [], threading.Event()
+    jobs.outages += [given_up] * 3
+    jobs.submitted.set()
+    watching = job.add_callback("job.state", lambda _job, _metric, value: heard.append(value) or True)
+    container.add(job.run())
+    assert not job.wait(0)
+    with pytest.raises(saga.Timeout):
+        container.wait(0.1)
+    jobs.ended.set()
+    given_up.set()
+    assert container.wait() is job
+    watching.join(WAIT_S)
+    assert (heard, jobs.outages) == ([saga.RUNNING, saga.DONE], [])
+
+
 def test_a_description_may_change_until_run_and_its_files_stay_those_of_the_first_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
     monkeypatch.setattr(saga.job.Service, "reaches", lambda _service, _path: True)
@@ -235,10 +264,11 @@ def test_threads_that_wait_on_one_container_get_different_tasks():
     class Ended(saga.SagaObject):
         """Both threads have listed the tasks before either takes one."""
 
-        @property
-        def state(self):
+        state = saga.DONE
+
+        def wait(self, _timeout):
             together.wait()
-            return saga.DONE
+            return True
 
     container, tasks = saga.TaskContainer(), {Ended(), Ended()}
     for task in tasks:

@@ -121,6 +121,17 @@ for call in (lambda: service.run_job("true", "n9", True), lambda: service.create
     ]
 
 
+def test_an_interactive_job_gets_sighup_when_its_program_is_killed(program):
+    lines = program("""
+import subprocess, sys
+from xtreemos import saga
+start = "import os; from xtreemos import saga; print(saga.job.Service().run_job('sleep 888', interactive=True).id, flush=True); os.kill(os.getpid(), 9)"
+job = saga.job.Service().get_job(subprocess.run([sys.executable, "-c", start], stdout=subprocess.PIPE, text=True).stdout.strip())
+print(job.wait(30), job.termsig)
+""")
+    assert lines == ["True 1"]
+
+
 @pytest.mark.skipif(not shutil.which("orted"), reason="needs Open MPI 4")
 def test_mpi_starts_the_ranks_where_and_when_the_description_says(program):
     lines = program("""
@@ -147,11 +158,13 @@ for name, trap, hosts in (("one", "sleep 1; echo saved; exit 0", 1), ("dies", "-
     description.number_of_processes, description.processes_per_host = 2, 2 // hosts
     job = saga.job.Service().create_job(description).run()
     while len(list(Path().glob(f"{name}.ready*"))) < 2: time.sleep(0.1)
+    if name == "one":
+        job.suspend()
+        while job.state != saga.SUSPENDED: time.sleep(0.1)
     job.cancel(20)
-    job.wait()
     print(name, job.termsig, Path(name).read_text().split(), job.state)
 """)
-    assert lines == ["one None ['saved', 'saved'] Done", "dies 15 [] Canceled", "two 15 ['saved'] Canceled"]
+    assert lines == ["one None ['saved', 'saved'] Canceled", "dies 15 [] Canceled", "two 15 ['saved'] Canceled"]
 
 
 def test_rpc_says_why_a_call_failed(program):

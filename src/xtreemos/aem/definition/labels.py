@@ -15,6 +15,8 @@ from xtreemos.names import ARRAY_TASKS_MAX
 
 BATCH_SYSTEMS = ("slurm", "pbs", "sge")
 """The kinds of job that `sbatch` and `qsub` submit."""
+CANCELLABLE_KINDS = (*BATCH_SYSTEMS, "psij", "drmaa", "saga", "bes")
+"""The interfaces in which a cancelled job has a state of its own."""
 ARRAY_CHARS_MAX = 100
 """Longer lists of task numbers do not fit into what the VO's manager keeps of a command line (`NAME_CHARS_MAX`)."""
 _LABEL = re.compile(

@@ -662,7 +662,7 @@ class Machine:
             self._start_again(job, record)
         elif kind is End.EXITED:
             exit_ = parallel.with_parts(end.exit, job.parts_end)
-            is_cancelled = job.row.cancelled and job.is_batch
+            is_cancelled = job.row.cancelled and job.is_cancelled_by_term
             self._end(job, Outcome.EXITED, end.reason, exit_ | {"cancelled": True} if exit_ and is_cancelled else exit_)
         elif kind is End.KILLED and (job.row.cancelled or end.by_user or not job.always):
             self._end(job, Outcome.KILLED, end.reason, record if end.by_user and record.get("signal") else None)
@@ -1403,7 +1403,7 @@ class Machine:
             raise TryLater(f"node {job.row.node} does not answer, so job {job.row.job} cannot be signalled", "try again when it is back: xos ps")
         else:
             node = self._node(job.row.node)
-            is_cancellation = ends_it if job.always else tree and signal == SIGTERM and job.is_batch
+            is_cancellation = ends_it if job.always else tree and signal == SIGTERM and job.is_cancelled_by_term
             if is_cancellation and not job.row.cancelled:
                 self._write(job, cancelled=True, signalled=True)  # if the signal fails, its user is told
             orders = self._orders(node, [], [Kill(job.row.job, job.row.attempt, signal, tree)])

@@ -21,7 +21,7 @@ import msgspec
 from xtreemos.aem import keep
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.definition import legacy
-from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
+from xtreemos.aem.definition.labels import CANCELLABLE_KINDS, Label
 from xtreemos.aem.discovery.need import ANSWER, VISITS
 from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import JobSpec, both
@@ -251,9 +251,9 @@ class Job:
         return self.course is not None and self.course.always
 
     @property
-    def is_batch(self) -> bool:
-        """Whether it is a job of `sbatch` or `qsub`. SIGTERM to all its processes cancels it, whatever its exit code then is."""
-        return Label.of(self.row.notes, self.row.name, "").kind in BATCH_SYSTEMS
+    def is_cancelled_by_term(self) -> bool:
+        """Whether SIGTERM to all its processes cancels it, whatever its exit code then is."""
+        return Label.of(self.row.notes, self.row.name, "").kind in CANCELLABLE_KINDS
 
     @property
     def is_lasting(self) -> bool:

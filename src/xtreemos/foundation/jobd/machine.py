@@ -532,6 +532,8 @@ class JobMachine:
         if number in ENDING:
             self._told_to_end_s = now_s
             self._grace_ends_s = now_s + TERM_GRACE_S if (number, event.reach) == (SIGTERM, Reach.TREE) else None
+        if (number, event.reach, self.state) == (SIGTERM, Reach.TREE, State.STOPPED):
+            return (SignalTree(SIGTERM), SignalTree(SIGCONT))  # a stopped job would not see TERM
         if event.reach is Reach.TREE or number == SIGKILL:
             return (SignalTree(number),)
         # a shell stops and continues whole groups, and a ghost cannot tell that from a stop of the ghost alone

@@ -5,7 +5,7 @@ import pytest
 from kits.manager import Bench, job_name
 from xtreemos.aem import verdict
 from xtreemos.aem.course import Course
-from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
+from xtreemos.aem.definition.labels import Label
 from xtreemos.aem.manager.model import Cause, Ended
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation.jobd.reasons import REASON_TIME
@@ -26,7 +26,7 @@ def exits_with_zero(kind, kill, reason=None):
     return state_of(bench.machine.view(bench.machine._jobs[job_name(1)])), bench.row(2).skipped
 
 
-@pytest.mark.parametrize("kind", BATCH_SYSTEMS)
+@pytest.mark.parametrize("kind", ["slurm", "pbs", "sge", "psij", "drmaa", "saga", "bes"])
 def test_a_script_that_exits_with_zero_after_a_cancellation_or_its_time_limit_starts_no_follower(kind):
     assert exits_with_zero(kind, {"signal": 15, "tree": True}) == (State.CANCELLED, True)
     assert exits_with_zero(kind, None, REASON_TIME) == (State.TIME_LIMIT, True)

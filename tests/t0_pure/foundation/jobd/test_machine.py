@@ -151,6 +151,13 @@ def test_a_signal_goes_as_far_as_a_shell_would_send_it(number, reach, effect):
     assert running().on(m.Ordered(number, reach), 3.0) == (effect,)
 
 
+def test_a_stopped_job_is_continued_to_see_its_cancellation():
+    machine = running()
+    machine.on(model.SaidStopped(19), 2.0)
+    assert machine.on(m.Ordered(10, TREE), 3.0) == (m.SignalTree(10),)
+    assert machine.on(m.Ordered(15, TREE), 3.0) == (m.SignalTree(15), m.SignalTree(18))
+
+
 END_THE_REST = (m.SignalTree(1), m.SignalTree(18), m.Arm(0.2, m.GraceOver()))
 
 
