@@ -15,6 +15,7 @@ from typing import IO, Any
 
 from xtreemos.jobs import reports
 from xtreemos.jobs.client import Jobs
+from xtreemos.jobs.model import Job, State, state_of
 from xtreemos.jobs.script import Wanted
 from xtreemos.saga.errors import IncorrectState, of_files
 
@@ -64,6 +65,7 @@ class Connection:
         process = subprocess.Popen(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0)
         self.stdin, self.stdout, self.stderr = map(_pipe, (process.stdin, process.stdout, process.stderr))
         _guard(process)
+        self._process, self._label = process, wanted.label
         messages = []
         while (line := self.stderr.readline()) and mark.encode() not in line:
             messages.append(line)
@@ -73,6 +75,15 @@ class Connection:
         self.job = line.split()[-1].decode()
         for message in messages:
             logging.getLogger(__name__).warning("%s", message.decode(errors="replace").strip())
+
+    def status(self) -> Job:
+        """Return what `xos run` tells of the job, which is less than a listing does. It ends as its program has ended."""
+        if (code := self._process.returncode) is None:
+            return Job(self.job, State.AWAY, self._label)
+        ended = {"code": code} if code >= 0 else {"signal": -code}
+        return Job(
+            self.job, state_of({"state": "exited", "exit": ended}), self._label, code=ended.get("code"), signal=ended.get("signal")
+        )
 
     def close(self) -> None:
         """Close the three streams."""

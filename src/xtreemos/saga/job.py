@@ -402,6 +402,8 @@ class Job(Attributes):
 
     def _known(self) -> GridJob:
         known = self.service.look().get(self._begun())
+        if known is None and self._connection:  # only its node lists it, and that node may be unreachable
+            return self._connection.status()
         if known is None:
             raise DoesNotExist(f"the grid does not know job {self._grid_id} any more", "ended jobs are kept for a day")
         return known

@@ -240,6 +240,18 @@ def test_containers_and_callbacks_wait_out_an_outage_and_keep_their_timeouts(mon
     assert (heard, jobs.outages) == ([saga.RUNNING, saga.DONE], [])
 
 
+def test_an_interactive_job_keeps_its_state_while_its_node_is_missing_from_listings(monkeypatch):
+    monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
+    service = saga.job.Service()
+    service.jobs.foreground_command = lambda job: (["sh", "-c", f"{job.setup}read _; exit 3"], {"XOS_JOB": "j2"})
+    job = service.run_job("fit", interactive=True)
+    with job.stdout, job.stderr:
+        with job.stdin:
+            assert (job.state, job.wait(0)) == (saga.RUNNING, False)
+        until(lambda: job.wait(0))
+    assert (job.state, job.exit_code) == (saga.FAILED, 3)
+
+
 def test_a_description_may_change_until_run_and_its_files_stay_those_of_the_first_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(saga.job, "Jobs", SlowJobs)
     monkeypatch.setattr(saga.job.Service, "reaches", lambda _service, _path: True)
