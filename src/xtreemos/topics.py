@@ -366,6 +366,8 @@ class _Reader:
             message = self._messages.popleft()
             if not self._room.is_set() and len(self._messages) < WAITING_MAX // 2:
                 self._room.set()
+            if self._hides and message.reply.startswith("$JS.ACK."):  # a stored message on its way to somebody's reader
+                continue
             if message.topic[0] == "$":
                 if message is _GAP:
                     if self._on_gap is not None:

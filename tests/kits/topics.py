@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kits.nats import NatsGrid
 from xtreemos import topics
-from xtreemos.fabric import jwt
+from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.foundation.tools import modules
@@ -54,7 +54,7 @@ class TopicsGrid(NatsGrid):
             limits=topiclinks.LIMITS,
             revocations={"*": void_at} if void_at else None,
             exports=topiclinks.exports(links),
-            imports=topiclinks.imports(links, self.account.public)[3 if account else 0 :],  # another VO has no logs here
+            imports=topiclinks.imports(links, self.account.public)[len(subjects.LOG_EXPORTS) if account else 0 :],  # another VO has no logs here
             mappings=topiclinks.MAPPINGS,
         )
         await (await self.system_account()).push_account(token, copies=len(self.servers))
@@ -109,12 +109,13 @@ class Book:
 
 
 @contextlib.asynccontextmanager
-async def groups(grid: TopicsGrid, folder: Path, vouch=None):
+async def groups(grid: TopicsGrid, folder: Path, vouch=None, *, are_cores_upgraded=True):
     """What groups need: their service on each server, and a door that processes with `env_of(folder)` find, and this one."""
     path = folder / "topics.sock"
     fabrics, book = [await grid.connect("service", f"core{at}", server=at) for at in range(len(grid.servers))], Book(grid)
     sieves = Sieves(folder / "sieves.sock")
-    services = [LogService(fabric, grid.topics.public, KeptService(fabric, book).questions | sieves.questions) for fabric in fabrics]
+    how = {"are_cores_upgraded": lambda: are_cores_upgraded}
+    services = [LogService(one, grid.topics.public, KeptService(one, book, **how).questions | sieves.questions, **how) for one in fabrics]
 
     async def for_sieves(_uid, _refused):
         return "sieve", grid.shown("sieve", rights=OF_SIEVES)
@@ -143,7 +144,7 @@ async def program(path: Path):
     return await asyncio.open_unix_connection(os.fspath(path))
 
 
-def on_groups(servers=1, vouch=None, timeout_s=100):
+def on_groups(servers=1, vouch=None, timeout_s=100, **how):
     """Run `scene(grid, folder)` with groups served."""
 
     def decorate(scene):
@@ -152,7 +153,7 @@ def on_groups(servers=1, vouch=None, timeout_s=100):
             async def run():
                 async with asyncio.timeout(timeout_s), TopicsGrid(tmp_path / "grid", servers=servers) as grid:
                     await grid.publish_topics()
-                    async with groups(grid, tmp_path, functools.partial(vouch, grid) if vouch else None):
+                    async with groups(grid, tmp_path, functools.partial(vouch, grid) if vouch else None, **how):
                         await scene(grid, tmp_path)
 
             asyncio.run(run())

@@ -19,7 +19,8 @@ Inside a VO's account:
 | `logguard` | service: the log guard that forwards | service |
 | `log.<word>.<shard>.<kind>.<group>` | service; captured by the streams `LOG<shard>` | service, from the stream |
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
-| `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
+| `$g.<word>.to.<reader>` | the servers, for a reader's consumer | members, on topics |
+| `logto.<word>.<reader>` | the same, while a core node runs release 0.4 or older | members, on topics |
 | `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
 | `_INBOX.<kind>.<id>.>` | service and nodes, to answer a request; each has a random inbox | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
@@ -191,9 +192,17 @@ LOG_GUARD_FILTER = "log.*.guard.>"
 LOG_GUARD_BEAT = "logguard"
 IMPORTED_INBOX = "_R_."
 """Where answers to another account's requests go: the servers choose these subjects, nobody else can."""
-LOG_EXPORTS = (("log", "log.*.>", "service"), ("logask", "logask.*.>", "service"), ("logto", "logto.*.>", "stream"))
+LOG_READERS = f"{GROUPS}.*.to.>"
+"""Where consumers deliver. It must be the same in both accounts: through an import that renames, only the first subscriber gets a delivery
+with its stored subject, and the others with the subject that has routed it (tried with nats-server 2.15.1)."""
+LOG_EXPORTS = (
+    ("log", "log.*.>", "service"),
+    ("logask", "logask.*.>", "service"),
+    ("logto", "logto.*.>", "stream"),  # core nodes of release 0.4 or older deliver there
+    ("readers", LOG_READERS, "stream"),
+)
 """What programs reach of the VO's account from the account of its topics: name, subject, kind."""
-LOG_LOCAL = {"log": f"{GROUPS}.*.log.>", "logask": f"{GROUPS}.*.ask.>", "logto": f"{GROUPS}.$1.to.>"}
+LOG_LOCAL = {"log": f"{GROUPS}.*.log.>", "logask": f"{GROUPS}.*.ask.>", "logto": f"{GROUPS}.$1.to.>", "readers": LOG_READERS}
 """What these subjects are there. The group's first word stays, since rights go by it."""
 
 
@@ -214,6 +223,11 @@ def log_subject(word: str, shard: int, kind: str, group: str) -> str:
 
 def log_reader(word: str, reader: str) -> str:
     """Where a consumer delivers to a reader."""
+    return f"{GROUPS}.{token(word)}.to.{check_key(reader)}"
+
+
+def renamed_log_reader(word: str, reader: str) -> str:
+    """The same in the accounts that release 0.4 or older publishes; see LOG_READERS for its flaw."""
     return f"logto.{token(word)}.{check_key(reader)}"
 
 
@@ -225,6 +239,11 @@ def kept(topic: str) -> str:
 def kept_stream(word: str) -> str:
     """Stream of those that begin with a word."""
     return f"KEPT_{token(word)}"
+
+
+def stored_below(word: str) -> tuple[str, ...]:
+    """Patterns of the subjects with which consumers deliver a word's durable messages and the records of its logs."""
+    return f"kept.{word}", f"kept.{word}.>", f"log.{word}.*.rec.>"
 
 
 def log_exports() -> list[dict[str, Any]]:

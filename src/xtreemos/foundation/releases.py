@@ -80,6 +80,7 @@ class Feature(enum.Enum):
     INDEPENDENT_JOBS = Release(0, 5), "lets a job submit jobs with limits of their own, and ends their chain in time"
     NO_SMT = Release(0, 5), "puts the cores of a job with --no-smt on separate physical cores"
     PARALLEL_BASELINE = Release(0, 5), "rolls the files of a parallel job back to its start"
+    READER_SUBJECTS = Release(0, 5), "as a core node, delivers durable messages with their topic beside wildcard listeners"
     SITE_TOPICS = Release(0, 5), "as a head, applies revocations to the topics of its site"
 
     def __init__(self, since: Release, description: str) -> None:

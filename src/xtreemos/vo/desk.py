@@ -38,7 +38,7 @@ from xtreemos.vo.revocation import nats_revocations, subject_key
 from xtreemos.vo.tokens import Token
 from xtreemos.vo.topicrights import account_key
 
-ACCOUNT_FORM: Final = 3
+ACCOUNT_FORM: Final = 4
 """Of the VO's NATS account: higher whenever `Account.mint` writes something new into all of them."""
 USER_FREE_ATTEMPTS: Final = 10
 ADDRESS_FREE_ATTEMPTS: Final = 50

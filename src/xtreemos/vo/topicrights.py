@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from xtreemos.fabric.jwt import Permissions
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.subjects import GROUPS, INBOX, OTHERS
+from xtreemos.fabric.subjects import GROUPS, INBOX, OTHERS, stored_below
 from xtreemos.infra import replies
 from xtreemos.infra.log import names
 from xtreemos.infra.screen import SIEVES_TOPICS
@@ -50,12 +50,14 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
 
     Answers to questions go to topics below `_INBOX`, whatever the question was about. So whoever may not hear everything hears none of those:
     else answers about a closed topic would reach them.
+
+    A wildcard also matches the deliveries to other members' readers. The servers judge those by the subject under which they are stored.
     """
     words = sorted(named)
     pub_allow, pub_deny = _patterns(words, may_publish)
     sub_allow, sub_deny = _patterns(words, may_listen)
     if sub_deny:
-        sub_deny += (f"{INBOX}>",)
+        sub_deny += (f"{INBOX}>", *(pattern for word in words if not may_listen(word) for pattern in stored_below(word)))
     return Permissions(
         pub_allow=pub_allow if EVERYTHING in pub_allow else (*pub_allow, f"{INBOX}>"),
         sub_allow=sub_allow,

@@ -87,10 +87,10 @@ def _below(held: Subscriptions, word: str) -> Subscriptions:
 class KeptService:
     """See the module. `fabric`: connected to the VO's account in the role `service`. `questions` are for `LogService`."""
 
-    def __init__(self, fabric: Fabric, book: Book) -> None:
+    def __init__(self, fabric: Fabric, book: Book, *, are_cores_upgraded: Callable[[], bool]) -> None:
         self._fabric = fabric
         self._book = book
-        self._readers = Readers(fabric)
+        self._readers = Readers(fabric, are_cores_upgraded)
         self._places = Bucket(fabric, subjects.KEPT_BUCKET)
         self._trimmed_at: dict[str, float] = {}
         table = {

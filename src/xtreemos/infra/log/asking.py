@@ -106,8 +106,10 @@ def reader_in(params: Mapping[str, Any]) -> str:
 class Readers:
     """The consumers that deliver to programs. Each is in memory on one server; its reader has another one made when it fails."""
 
-    def __init__(self, fabric: Fabric) -> None:
+    def __init__(self, fabric: Fabric, are_cores_upgraded: Callable[[], bool]) -> None:
+        """`are_cores_upgraded`: all core nodes have `Feature.READER_SUBJECTS`. Any other may publish accounts without LOG_READERS."""
         self._fabric = fabric
+        self._are_cores_upgraded = are_cores_upgraded
         self._counted: dict[str, tuple[float, Counter[str]]] = {}
         """By stream: when its consumers were counted, and how many each user has."""
         self._counting = asyncio.Lock()
@@ -152,7 +154,8 @@ class Readers:
     async def pull(self, stream: str, place: Place, reader: str) -> None:
         """Have it deliver some more."""
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{names.consumer(place.group, reader)}"
-        await self._fabric.publish(subject, json.dumps(PULL).encode(), reply=subjects.log_reader(place.word, reader))
+        subject_of = subjects.log_reader if self._are_cores_upgraded() else subjects.renamed_log_reader
+        await self._fabric.publish(subject, json.dumps(PULL).encode(), reply=subject_of(place.word, reader))
 
     async def end(self, stream: str, place: Place, reader: str) -> None:
         """Delete a reader's consumer, if it is there."""

@@ -77,13 +77,19 @@ class LogService:
     """See the module. `run` answers until it is cancelled. `fabric`: connected to the VO's account in the role `service`."""
 
     def __init__(
-        self, fabric: Fabric, account: str, others: Mapping[str, Question] | None = None, oldest_release: Callable[[], str] = str
+        self,
+        fabric: Fabric,
+        account: str,
+        others: Mapping[str, Question] | None = None,
+        oldest_release: Callable[[], str] = str,
+        *,
+        are_cores_upgraded: Callable[[], bool] = lambda: True,
     ) -> None:
         """`account`: the public key of the account of the topics. `others`: questions that come the same way, and are somebody else's to answer."""
         self._fabric = fabric
         self._account = account
         self._oldest_release = oldest_release
-        self._readers = Readers(fabric)
+        self._readers = Readers(fabric, are_cores_upgraded)
         self._drops: Counter[tuple[str, int]] = Counter()
         """Drops that are not charged yet, by user and shard."""
         self._made: dict[int, int] = {}

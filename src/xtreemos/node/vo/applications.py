@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
+from xtreemos.foundation import releases
 from xtreemos.infra.keeper import SOCKET, Keeper
 from xtreemos.infra.kept.service import KeptService
 from xtreemos.infra.log.service import LogService
 from xtreemos.infra.sieves import Sieves
 from xtreemos.vo.desk import Desk
+from xtreemos.vo.model import PublicNode
 from xtreemos.vo.topicrights import account_key
 from xtreemos.vo.topics import for_sieves
 from xtreemos.vo.topicshares import DurableBook
 
 
-async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path, oldest_release: Callable[[], str]) -> None:
+def are_others_upgraded(own: str, cores: Iterable[PublicNode]) -> bool:
+    """Tell whether all core nodes beside `own` publish accounts with the readers' own subjects. Pure."""
+    return all(releases.can(releases.parse(one.release), releases.Feature.READER_SUBJECTS) for one in cores if one.name != own)
+
+
+async def serve_applications(
+    fabric: Fabric, desk: Desk, ca: str, folder: Path, *, oldest_release: Callable[[], str], are_cores_upgraded: Callable[[], bool]
+) -> None:
     """Serve for ever. `ca`: of the fabric's servers. `folder`: for the door of the sieves, which nobody but root may enter."""
 
     async def vouch(_uid: int, _refused: str) -> tuple[str, Credentials]:
@@ -27,7 +36,9 @@ async def serve_applications(fabric: Fabric, desk: Desk, ca: str, folder: Path, 
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     door = folder / SOCKET
     account = account_key(desk.keys.secrets).public
-    logs = LogService(fabric, account, KeptService(fabric, DurableBook(desk)).questions | Sieves(door).questions, oldest_release)
+    kept = KeptService(fabric, DurableBook(desk), are_cores_upgraded=are_cores_upgraded)
+    questions = kept.questions | Sieves(door).questions
+    logs = LogService(fabric, account, questions, oldest_release, are_cores_upgraded=are_cores_upgraded)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(logs.run())
         tasks.create_task(Keeper(door, fabric, ca, vouch, vo=desk.vo, mode=0o600).run())

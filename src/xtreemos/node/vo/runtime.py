@@ -475,14 +475,21 @@ class VoRuntime:
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
         """Stand for manager of the VO's jobs, serve the logs of its groups, carry out end dates and start nightly backups from now on, unless this node was taken out."""
-        from xtreemos.node.vo.applications import serve_applications
+        from xtreemos.node.vo.applications import are_others_upgraded, serve_applications
         from xtreemos.vo.end_dates import Expiry
         from xtreemos.vo.temporary import Reaper
 
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             ca = self.issued.trust.document.fabric_ca
-            logs = serve_applications(self.fabric, self.cda.desk, ca, folder, self.oldest_release)
+            logs = serve_applications(
+                self.fabric,
+                self.cda.desk,
+                ca,
+                folder,
+                oldest_release=self.oldest_release,
+                are_cores_upgraded=lambda: are_others_upgraded(self.node, self.heads_of(CORE_SITE)),
+            )
             self._managing = [spawn(self._manage(self.manager), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
             expiry = Expiry(self.cda.desk, self.audit).run(lambda: self.fabric.state.connected and not self.clock_off_s)
             self._managing.append(spawn(expiry, f"end dates {self.vo}"))
