@@ -10,7 +10,7 @@ import pytest
 
 from kits.topics import TopicsGrid, on_groups
 from xtreemos import durable, oss, topics
-from xtreemos.fabric import subjects
+from xtreemos.fabric import natsserver, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.stream import stream_info, stream_names
@@ -21,6 +21,7 @@ from xtreemos.vo.model import TopicLinks, TopicShare
 pytestmark = pytest.mark.integrity
 
 WAIT_S = 30.0
+MIB = 1 << 20
 
 
 def read(pattern, name, count, **how):
@@ -229,3 +230,45 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
             await scene(grid)
 
     asyncio.run(run())
+
+
+def test_a_small_disk_has_room_for_all_first_words_and_loses_no_backlog(tmp_path, monkeypatch):
+    monkeypatch.setattr(natsserver, "store_bytes_max", lambda _config: 133 * MIB)
+    words, large = [f"w{number}" for number in range(service.WORDS_MAX)], "x" * 900_000
+
+    def run():
+        read("w0.>", "all", 0)
+        durable.publish_now("w0.t", *[large] * 10)
+        for word in words:
+            read(f"{word}.>", "all", 0)
+            durable.publish_now(f"{word}.t", word)
+        with oss.transaction():
+            oss.space("sim.space")["x"].value = 1
+        assert read("w0.>", "all", 10, timeout_s=WAIT_S) == [("w0.t", large)] * 10
+        assert [read(f"{word}.>", "all", 1, timeout_s=WAIT_S) for word in words] == [[(f"{word}.t", word)] for word in words]
+
+    @on_groups()
+    async def scene(_grid, _folder):
+        await asyncio.to_thread(run)
+
+    scene(tmp_path)
+
+
+def test_a_word_without_storage_is_refused_with_the_bound_and_fits_after_a_drop(tmp_path, monkeypatch):
+    monkeypatch.setattr(natsserver, "store_bytes_max", lambda _config: 9 * MIB)
+
+    def run():
+        read("full.>", "all", 0)
+        durable.publish_now("full.t", *["x" * 900_000] * 4)
+        with pytest.raises(ConnectionError, match=r"cannot reserve 2 MiB more.*have reserved 8 MiB.*drop durable subscriptions"):
+            read("next.>", "all", 0)
+        assert durable.subscriptions("next") == []
+        assert len(read("full.>", "all", 4, timeout_s=WAIT_S)) == 4
+        durable.drop("full", "all")
+        read("next.>", "all", 0)
+
+    @on_groups()
+    async def scene(_grid, _folder):
+        await asyncio.to_thread(run)
+
+    scene(tmp_path)

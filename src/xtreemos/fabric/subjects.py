@@ -185,6 +185,7 @@ GROUPS = "$g"
 OTHERS = "$vo"
 """First word of the topics that other VOs share with one: `$vo.VO.TOPIC`."""
 KEPT_BUCKET = "kept"
+KEPT_STREAMS = "KEPT_"
 LOG_QUEUE = "log"
 LOG_ASKED_FILTER = "logask.*.*.>"
 LOG_GUARD_FILTER = "log.*.guard.>"
@@ -238,7 +239,7 @@ def kept(topic: str) -> str:
 
 def kept_stream(word: str) -> str:
     """Stream of those that begin with a word."""
-    return f"KEPT_{token(word)}"
+    return KEPT_STREAMS + token(word)
 
 
 def stored_below(word: str) -> tuple[str, ...]:

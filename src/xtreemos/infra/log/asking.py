@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,7 +19,12 @@ from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, current_count, ensure_stream, stream_info
 from xtreemos.infra.log import names, shares
 
+log = logging.getLogger(__name__)
+
 STREAM_BYTES_LEAST: Final = 4 << 20
+"""A stream of this size or less is made no smaller."""
+SIZE_STEP: Final = 4
+"""Each size of a stream is this fraction of the one before. `ensure_fitting` finds a shrunk stream's size again by the same steps."""
 PULL: Final = {"batch": 256, "max_bytes": 8 << 20, "expires": 20 * SECOND_NS, "idle_heartbeat": SECOND_NS}
 INACTIVE_S: Final = 60
 CONSUMERS_MAX: Final = jwt.AccountLimits().consumers
@@ -39,6 +45,12 @@ class ShareUsedUp(TryLater):
     """A stream has few consumers left, and this user has more than a share of them. End programs that follow groups or durable subscriptions."""
 
     code = "share-used-up"
+
+
+class StorageReserved(UsageError):
+    """The core nodes have no storage left for the stream of another first word or log. Drop durable subscriptions, or enlarge their disks."""
+
+    code = "storage-reserved"
 
 
 def asker_of(message: Message, account: str) -> str:
@@ -178,11 +190,46 @@ async def copies_of(fabric: Fabric, stream: str) -> Answer:
 
 
 async def ensure_fitting(fabric: Fabric, config: Mapping[str, Any], bytes_max: int, copies: int) -> dict[str, Any]:
-    """As `ensure_stream`, with room for `bytes_max`; a server sets that aside, so a small one gives less."""
+    """As `ensure_stream`, with room for `bytes_max`; a server sets that aside, so a small one gives less.
+
+    If not even the least size fits, durable subscriptions give back storage that they have reserved and do not use.
+
+    Raises:
+        StorageReserved: they have none to give.
+    """
+    size_bytes = bytes_max
     while True:
         try:
-            return await ensure_stream(fabric, {**config, "max_bytes": bytes_max}, copies=copies)
+            return await ensure_stream(fabric, {**config, "max_bytes": size_bytes}, copies=copies)
         except ApiError as error:
-            if error.err_code != NO_STORAGE or bytes_max <= STREAM_BYTES_LEAST:
+            if error.err_code != NO_STORAGE:
                 raise
-            bytes_max //= 4
+        if size_bytes > STREAM_BYTES_LEAST:
+            size_bytes //= SIZE_STEP
+        else:
+            await _reclaim(fabric, size_bytes)
+            size_bytes = bytes_max
+
+
+async def _reclaim(fabric: Fabric, needed_bytes: int) -> None:
+    """Shrink the largest stream of durable subscriptions that can spare storage. Raises StorageReserved."""
+    streams = (await api(fabric, "STREAM.LIST", {"offset": 0})).get("streams") or []  # a page has 256, far more than a VO
+    spare = [one["config"] for one in streams if _can_shrink(one)]
+    if not spare:
+        reserved_bytes = sum(max(0, one["config"]["max_bytes"]) for one in streams)
+        raise StorageReserved(
+            f"the core nodes cannot reserve {needed_bytes >> 20} MiB more: their storage for messages is limited by the disk space that was"
+            f" free at their start, and this VO's durable subscriptions, object logs and job queue have reserved {reserved_bytes >> 20} MiB of it",
+            "read or drop durable subscriptions, or have an operator free disk space on the core nodes and restart them (`xos down`, `xos up`)",
+        )
+    config = max(spare, key=lambda one: one["max_bytes"])
+    size_bytes = config["max_bytes"] // SIZE_STEP
+    await api(fabric, f"STREAM.UPDATE.{config['name']}", {**config, "max_bytes": size_bytes})
+    log.info("stream %s is limited to %d MiB now, since another stream needs storage", config["name"], size_bytes >> 20)
+
+
+def _can_shrink(info: Mapping[str, Any]) -> bool:
+    """A stream drops what exceeds its new size. So half of that must stay free, for the messages that arrive meanwhile."""
+    size_bytes: int = info["config"]["max_bytes"]
+    is_kept = info["config"]["name"].startswith(subjects.KEPT_STREAMS)
+    return is_kept and size_bytes > STREAM_BYTES_LEAST and 2 * int(info["state"]["bytes"]) <= size_bytes // SIZE_STEP
