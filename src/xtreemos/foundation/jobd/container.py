@@ -167,8 +167,11 @@ def criu_complaint(log: Iterable[str]) -> str:
         _before, found, said = line.partition("Error (")
         if found and "Can't dump that handle" in said:
             return "it has an inotify watch on a file whose path cannot be found, such as a system file that was replaced"
+        words = "".join(filter(str.isprintable, said.partition("): ")[2].strip()[:300]))
+        if words.startswith("Can't lookup mount=") and " for fd=-3 " in words:  # -3 stands for a mapping
+            return f"it has mapped a file on a mount outside the job, as some kernels report for a node that runs from an overlay ({words})"
         if found:
-            return "".join(filter(str.isprintable, said.partition("): ")[2].strip()[:300]))
+            return words
     return ""
 
 
