@@ -89,9 +89,6 @@ class Figures:
     def median(self, table: str, row: str, contender: str) -> str:
         return report.median_text(self.one(table, row, contender))
 
-    def has(self, table: str, contender: str) -> bool:
-        return any((figure.table, figure.contender) == (table, contender) for figure in self._all)
-
     def fastest(self, table: str, row: str, titles: Mapping[str, str] | None = None, without: Collection[str] = ()) -> str:
         """Return the name and the median of a row's fastest peer, such as `NFS: 1.20 s`. `without` are no peers."""
         peers = [one for one in self.pick(table, {row: row}) if not one.contender.startswith(OURS) and one.contender not in without]
@@ -121,7 +118,6 @@ def environment(run: Run, templates: Path) -> jinja2.Environment:
         "versions": {name: version for results in run.values() for name, version in results.versions.items()},
         "pick": figures.pick,
         "median": figures.median,
-        "has": figures.has,
         "fastest": figures.fastest,
         "times": figures.times,
     }
