@@ -320,12 +320,15 @@ def moving(stage: Stage) -> str:
     for node in ("n2", "n3"):
         stage.run_as_owner(node, SMALL_CAPTURE)
     stage.run("cat > count; sync count", show=False, stdin=COUNTER.encode())
+    # The job starts on n3. The other software of n2 is an overlay, and some kernels cannot save a program that was started from one.
+    stage.run_as_owner("n2", "xos pause")
     with _Shell(stage, cols=100) as shell:
         command = "xos run --checkpoint-every 5s --on 'node!=n1' -- sh count"
         stage.prompt(command)
         shell.screen.keys(command + "\r")
         first = _counts(shell.screen.wait(lambda lines: bool(_counts(lines)), "the count"))[0][0]
         other, job = _other(first), next(row["job"] for row in _jobs(stage, "sh count") if not row["exit"])
+        stage.run_as_owner("n2", "xos pause --end")
         stage.run(f"xos migrate {job}")
         _wait_count(shell, other)
         if OTHER_SOFTWARE in store.load(stage.lab).unkind:
