@@ -57,6 +57,11 @@ _CANCELLED_CODE: Final = 143
 _SHELL_SIGNAL_CODES: Final = range(129, 193)
 
 
+def task_bitmap(mask: int) -> bytes:
+    """Return the `TaskBitmap` of a mask in which bit N stands for task N."""
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
 def is_success(record: ExitRecord) -> bool:
     """Tell whether a program ran to its end and exited with 0. After a time limit or a memory kill its result may be partial."""
     return record.get("code") == 0 and not limit_code(record)

@@ -31,7 +31,7 @@ from xtreemos.aem.manager.signed import digest_of
 from xtreemos.aem.manager.sites.desk import Desk
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.recovery.timeouts import SAFE_S
-from xtreemos.aem.status import MOMENT_MAX, Fold, is_success, usage_of
+from xtreemos.aem.status import MOMENT_MAX, Fold, is_success, task_bitmap, usage_of
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
 from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, has_number, numbers_in, task_index
@@ -76,10 +76,6 @@ def _moment(at: float | None) -> float:
     return at if at and 0 < at <= MOMENT_MAX else 0.0
 
 
-def _bitmap(mask: int) -> bytes:
-    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
-
-
 def _mask_of(jobs: Iterable[Job]) -> int:
     return sum(1 << task_index(job.row.job) for job in jobs)
 
@@ -112,7 +108,7 @@ class _Sums:
         self.ended_at, self.last_at = max(self.ended_at, ended_at), max(self.last_at, ended_at or order[0])
 
     def fold(self) -> Fold:
-        tasks, nodes = _bitmap(self.mask), tuple(sorted(self.nodes - {""}))
+        tasks, nodes = task_bitmap(self.mask), tuple(sorted(self.nodes - {""}))
         return Fold(
             self.mask.bit_count(), tasks, nodes, self.cpu_s, self.memory_bytes, self.started_at, self.ended_at, self.last_at
         )
@@ -157,7 +153,7 @@ class _Tasks:
         listed: list[tuple[Job, Fold | None]] = [(job, None) for job in placed]
         listed += [(sums.first, sums.fold()) for sums in self._sums.values()]
         if unplaced:
-            listed.append((unplaced[min(unplaced)], Fold(len(unplaced), _bitmap(self._live_mask - _mask_of(placed)))))
+            listed.append((unplaced[min(unplaced)], Fold(len(unplaced), task_bitmap(self._live_mask - _mask_of(placed)))))
         return listed
 
 

@@ -23,7 +23,7 @@ from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.aem.manager.model import LISTED_S, JobUnknown, NoManager
-from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success
+from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success, task_bitmap
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import array_of, check_job, is_job, without_tasks
@@ -123,7 +123,7 @@ def _folded_tasks(managed: Iterable[JobStatus]) -> dict[str, bytes]:
     for status in managed:
         if status.fold is not None:
             masks[array_of(status.job)] |= int.from_bytes(status.fold.tasks, "little")
-    return {array: mask.to_bytes((mask.bit_length() + 7) // 8, "little") for array, mask in masks.items()}
+    return {array: task_bitmap(mask) for array, mask in masks.items()}
 
 
 def _not_folded(claims: list[JobStatus], managed: Iterable[JobStatus]) -> list[JobStatus]:
