@@ -148,6 +148,7 @@ def new_page(browser: Browser, origin: str, **options) -> Iterator[Page]:
         page.on("pageerror", lambda error: faults.append(error))  # noqa: PLW0108  # Playwright sets attributes on a handler
         page.on("console", lambda line: faults.append(line.text) if "Content Security Policy" in line.text else None)
         yield page
+        page.wait_for_load_state()  # Chromium may never finish closing a context whose page is still navigating
     assert not faults
 
 

@@ -288,6 +288,7 @@ def test_a_terminal_survives_a_reload_and_a_flood(grid, page):
     page.keyboard.press("Shift+Escape")
     page.keyboard.press("Enter")
     press(page, "Close the terminal")
+    expect(page.get_by_text("No terminal is open")).to_be_visible()
     until(lambda: job not in grid.out("xos ps"), "the shell has ended")
 
 
