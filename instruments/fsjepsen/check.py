@@ -22,6 +22,8 @@ from instruments import linearize
 from instruments.linearize import UNKNOWN, Model, Row
 
 NAMES = ("a", "b", "c")
+READS = {"read", "list"}
+RENAMES = {"move", "take", "swap"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,31 @@ def _unsure(event: Event, *, late: bool) -> Row:
     return Row(event.worker, event.op, event.invoked_at, ended, UNKNOWN, optional=True)
 
 
+def backdate_cached_reads(logs: Sequence[Log], nodes: int) -> list[Log]:
+    """Let each read begin with the change of its name or slot that is still running on its own node. Workers take the nodes in turns.
+
+    The kernel answers lookups and sizes from its caches, and updates them only when the changing call returns. Until then, other nodes may see
+    the change first (docs/guarantees.md, "Order"). Reads on other nodes, and reads after the call, keep their times.
+    """
+    return [
+        replace(log, events=tuple(_backdated(event, logs[number % nodes :: nodes]) for event in log.events))
+        for number, log in enumerate(logs)
+    ]
+
+
+def _backdated(read: Event, neighbours: Sequence[Log]) -> Event:
+    if read.op[0] != "read":
+        return read
+    begun = read.invoked_at
+    for log in neighbours:
+        if before := bisect_left(log.events, read.invoked_at, key=lambda event: event.invoked_at):
+            last = log.events[before - 1]
+            changed = () if last.op[0] in READS else last.op[1 : 3 if last.op[0] in RENAMES else 2]
+            if read.op[1] in changed and (last.returned_at is None or read.invoked_at < last.returned_at):
+                begun = min(begun, last.invoked_at)
+    return replace(read, invoked_at=begun)
+
+
 # ---------------------------------------------------------------------------------------------------------------------- registers
 
 
@@ -143,7 +170,7 @@ def _names_step(state: tuple[Place, ...], op: tuple[Any, ...], result: Any) -> I
 
 
 def _names_looks(op: tuple[Any, ...], result: Any) -> bool:
-    return op[0] in {"read", "list"} or result in ("EEXIST", "ENOENT")
+    return op[0] in READS or result in ("EEXIST", "ENOENT")
 
 
 def _names_change(now: dict[str, Place], op: tuple[Any, ...]) -> tuple[str, dict[str, Place]]:
@@ -170,7 +197,7 @@ def check_names(logs: Sequence[Log]) -> str:
     for event in events_of(logs):
         if event.is_done:
             rows.append(Row(event.worker, event.op, event.invoked_at, event.returned_at, event.result))
-        elif event.op[0] not in {"read", "list"}:
+        elif event.op[0] not in READS:
             until = None if event.returned_at is None else event.returned_at + ASKED_S
             rows.append(Row(event.worker, event.op, event.invoked_at, until, optional=True))
     return _told(linearize.check(rows, Model((None,) * len(NAMES), _names_step, looks=_names_looks)))

@@ -357,14 +357,16 @@ class Run:
         kinds += " osd" * ("power-all" in kinds)
         late = "osd" in kinds or "cut" in kinds or "isolate" in kinds
         match self.plan.workload.split("+")[0]:
-            case "register" | "mapped" | "length" | "replaced":
+            case "register" | "mapped":
                 return check.check_register(logs, late=late)
+            case "length" | "replaced":
+                return check.check_register(check.backdate_cached_reads(logs, len(self.grid.mounts)), late=late)
             case "append":
                 return check.check_appends(logs, (folder / "append").read_bytes(), torn="mount" in kinds or "osd" in kinds)
             case "tail":
                 return check.check_tail(logs, power=bool(power_cuts(faults.counts)))
             case "names":
-                return check.check_names(logs)
+                return check.check_names(check.backdate_cached_reads(logs, len(self.grid.mounts)))
             case "elect":
                 return check.check_elections(logs, os.listdir(folder / "elect"))
             case "locked":
