@@ -102,7 +102,9 @@ def _wrong_results(submission: Submission) -> Iterator[str]:
     kind = submission.order.kind
     for name, expected in submission.order.expected().items():
         found = submission.results.get(name)
-        found = found and re.sub(r"(?m)^xos: .*\n", lambda line: "" if is_about_protection(line[0]) else line[0], found)  # in `-o`
+        found = found and re.sub(
+            r"(?m)^xos: (.*)\n", lambda line: "" if is_about_protection(line[1]) else line[0], found
+        )  # in `-o`
         is_fetched = kind.place is Place.LAPTOP and found is not None and name not in submission.marked
         if found == expected or not (submission.has_succeeded or is_fetched):
             continue

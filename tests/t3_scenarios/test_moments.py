@@ -732,7 +732,7 @@ def test_a_full_volume_of_checkpoints_fails_no_change_and_voids_only_the_moments
         job.go_back(moment)
     job.go_back(later)
     assert job.files() == since
-    assert job.go_back(moment, force=True)[0].startswith("not all files can be rolled back")
+    assert job.go_back(moment, force=True)[0].startswith("warning: not all files can be rolled back")
 
 
 @pytest.mark.guard
@@ -857,18 +857,19 @@ def test_a_store_of_a_neighbour_refuses_the_rollback_or_is_named_if_the_job_maps
     assert job.other(f"cat both {warning.split()[-1]}") == "000\nXX0\n"
 
 
-def test_a_write_within_the_last_claim_of_a_failed_node_is_named_only_if_something_points_to_another_program(job):
-    job.does("for f in own late held; do echo 0 > $f; done")
+def test_a_write_within_the_last_claim_of_a_failed_node_is_named_unless_it_is_the_jobs_own(job):
+    job.does("for f in own copied far near hidden preserved; do echo 0 > $f; done; echo old > old")
     moment = job.take()
-    job.does("for f in own late held; do echo A > $f; done")
-    wait_for(lambda: any(note.activity and not note.activity.until_ns for note in job.notes()[-1:]), "the end of the claim")
     from_ns = time.time_ns()
-    last = UndoRecord("", (), None, activity=Activity("failed", from_ns, from_ns + CLAIM_NS))
-    job.kept(f"printf %s {shlex.quote(line_of(last).decode())} >> $(ls moments/*/*.notes)")
-    for name, after_ns in (("own", 1), ("held", 1), ("late", CLAIM_NS - 1)):
-        seconds, rest_ns = divmod(from_ns + after_ns, 10**9)
-        job.far(f"echo B > {name}; touch -d @{seconds}.{rest_ns:09} {name}")
-    job.bystander("exec 3>> held")
+    job.does("for f in own far near hidden preserved; do echo A > $f; done; cp old copied")
+    job.far("echo B > far; echo B > hidden; cp -p old preserved")
+    job.other("echo B > near")
+    job.does("echo A >> hidden")
+    wait_for(lambda: any(note.activity and not note.activity.until_ns for note in job.notes()[-1:]), "the end of the claim")
+    # The node has failed before it recorded any of these writes.
+    claim = UndoRecord("", (), None, activity=Activity("failed", from_ns, time.time_ns()))
+    left = b"".join(map(line_of, [claim, *(note for note in job.notes() if note.activity is None)]))
+    job.kept(f"printf %s {shlex.quote(left.decode())} > $(ls moments/*/*.notes)")
     warnings = [line for line in job.go_back(moment) if line.startswith("warning:")]
-    assert sorted(line.rpartition("/")[2] for line in warnings) == ["held", "late"]
-    assert job.other(f"cat own late held {warnings[0].split()[-1]}") == "0\n0\n0\nB\n"
+    assert sorted(line.rpartition("/")[2] for line in warnings) == ["far", "hidden", "near", "preserved"]
+    assert job.other(f"cat own copied far {warnings[0].split()[-1]}") == "0\n0\n0\nB\n"

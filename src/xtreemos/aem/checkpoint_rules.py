@@ -36,6 +36,9 @@ AGAIN_S: Final = 10.0
 """After a save has failed."""
 BACKOFF_S_MAX: Final = 3600.0
 APPENDS_TWICE: Final = "so it may append to them a second time"
+WARNING: Final = "warning: "
+"""Begins each notice that a job's checkpoints do not protect it, or that its result may be wrong. Notices travel as plain text."""
+SAVED_AGAIN: Final = " is being saved again"
 DOUBLINGS_MAX: Final = 7
 SAY_AFTER: Final = 2
 """Failures in a row: a signal or a short connection is no news."""
@@ -175,7 +178,7 @@ def unreadable(why: str) -> str:
 
 def not_saved(job: str, why: str) -> str:
     """Return the warning about a job that runs without new checkpoints."""
-    return f"job {job} cannot be saved: {why}. If its node dies, all work that is not in a checkpoint is lost"
+    return f"{WARNING}job {job} cannot be saved: {why}. If its node dies, all work that is not in a checkpoint is lost"
 
 
 def begins_anew(after: str) -> str:
@@ -197,29 +200,28 @@ def fate_after_refusal(spec: JobSpec, *, awaits_node: bool) -> str:
 
 def lost_notes(job: str, volume: str) -> str:
     """Return the warning about a job whose files can no longer be rolled back."""
-    return f"volume {volume} is full, so the files of job {job} cannot be rolled back to its checkpoints so far; free some space"
+    return f"{WARNING}volume {volume} is full, so the files of job {job} cannot be rolled back to its checkpoints so far; free some space"
 
 
 def in_conflict(job: str, files: str, *, is_repeatable: bool) -> str:
     """Return the warning about a job whose rollback would have been refused in its last interval."""
     fate = "starts anew" if is_repeatable else "ends"
     return (
-        f"job {job} cannot be restored while both it and another program change {files}. "
+        f"{WARNING}job {job} cannot be restored while both it and another program change {files}. "
         f"If its node dies then, the job {fate}; give it files of its own"
     )
 
 
 def starts_anew(why: str) -> str:
     """Return the warning about an attempt that does without the job's checkpoint."""
-    return f"warning: the job starts anew on its files as they are, {APPENDS_TWICE}; it cannot be restored: {why}"
+    return f"{WARNING}the job starts anew on its files as they are, {APPENDS_TWICE}; it cannot be restored: {why}"
 
 
 def saved_again(job: str) -> str:
     """Return the message that ends that warning."""
-    return f"job {job} is being saved again"
+    return f"job {job}{SAVED_AGAIN}"
 
 
 def is_about_protection(text: str) -> bool:
-    """Tell whether a notice is one of the warnings that a job's checkpoints do not protect it, or ends such a warning."""
-    marks = "cannot be saved", "is being saved again", "cannot be restored", "cannot be rolled back", "may undo a write"
-    return any(mark in text for mark in marks)
+    """Tell whether a notice is a WARNING, or ends one."""
+    return text.startswith(WARNING) or text.endswith(SAVED_AGAIN)

@@ -267,7 +267,7 @@ MODULES: Final = {
     "node.moves.checkpoints": "node.checkpoint.operations",
     "node.moves.childmarks": "node.checkpoint.rollback.child_marker",
     "node.moves.consent": "node.checkpoint.migration.consent",
-    "node.moves.damage": "node.checkpoint.rollback.damage_check",
+    "node.moves.damage": "node.checkpoint.read_timeout",
     "node.moves.downgrade": "node.checkpoint.image.downgrade",
     "node.moves.expiry": "node.checkpoint.rollback.expiry",
     "node.moves.fingerprint": "node.checkpoint.image.software_fingerprint",

@@ -15,6 +15,8 @@ CLOCK_SKEW_NS: Final = 60 * 10**9
 CORRECTION_NS: Final = 10**9
 """If the MRC's clock is found to be behind by less, times wait until it has come so far; by more, it was set back, and is followed."""
 READINGS_NS: Final = 10**7  # may lie between two of clocks on a busy machine; one that has moved by more was set
+TAGS: Final = 4096
+"""A time can carry one of so many tags as its remainder. That delays it by less than a write takes."""
 
 
 def after(last_ns: int, now_ns: int, skew_ns: int = CLOCK_SKEW_NS) -> int:
@@ -25,6 +27,16 @@ def after(last_ns: int, now_ns: int, skew_ns: int = CLOCK_SKEW_NS) -> int:
 def interim(before_ns: int, mtime_ns: int) -> int:
     """Return the time that stands for a write while its bytes are under way: neither the one before nor its own. 0 if there is none."""
     return mtime_ns - 1 if before_ns < mtime_ns - 1 else 0
+
+
+def tagged(time_ns: int, tag: int) -> int:
+    """Return the first time from `time_ns` on that has a tag."""
+    return time_ns + (tag - time_ns) % TAGS
+
+
+def has_tag(time_ns: int, tag: int) -> bool:
+    """Tell whether a time has a tag, or is the `interim` time of one that has."""
+    return tagged(time_ns, tag) - time_ns <= 1
 
 
 class MrcClock:

@@ -173,14 +173,12 @@ class ErrorFiles(JobHook):
 
     async def _write_while_running(self, running: RunningAttempt, target: _Target) -> None:
         folder, pause_s, found_s = self._jobs.paths.jobs / running.key, LOOK_S[0], 0.0
-        is_result = target.is_result
         while running.exit is None and notices.unwritten(folder):
             try:
                 if descriptor := await self._find(running, target):
                     found_s, target.seen = found_s or time.monotonic(), descriptor.path
                     may_break = time.monotonic() - found_s >= LINE_END_S
-                    add = functools.partial(add_lines, may_break=may_break, is_result=is_result)
-                    if await self._write_through(running, descriptor, add, is_result=is_result):
+                    if await self._write_through(running, descriptor, may_break=may_break, is_result=target.is_result):
                         pause_s, found_s = LOOK_S[0], 0.0
             except (XosError, OSError) as error:
                 log.info("the error file of %s lacks a notice so far: %s", running.key, error)
@@ -192,8 +190,8 @@ class ErrorFiles(JobHook):
             return None
         return await thread_pools.locally(find_descriptor, self._saver.pids(running), target.paths)
 
-    async def _write_through(self, running: RunningAttempt, descriptor: Descriptor, add: Add, *, is_result: bool) -> bool:
-        folder = self._jobs.paths.jobs / running.key
+    async def _write_through(self, running: RunningAttempt, descriptor: Descriptor, *, may_break: bool, is_result: bool) -> bool:
+        folder, add = self._jobs.paths.jobs / running.key, functools.partial(add_lines, may_break=may_break, is_result=is_result)
         async with self._saver.turn(running):
             waiting = notices.unwritten(folder)
             text = lines_of(waiting, is_result=is_result)

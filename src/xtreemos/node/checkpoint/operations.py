@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from xtreemos.aem.checkpoint_rules import (
     APPENDS_TWICE,
     GONE_MEANWHILE,
+    WARNING,
     checkpoints_of_driver,
     fate_after_refusal,
     in_conflict,
@@ -57,7 +58,6 @@ from xtreemos.node.checkpoint.incremental.replay import Replay
 from xtreemos.node.checkpoint.precopy.model import PrecopyFailed
 from xtreemos.node.checkpoint.read_timeout import ReadTimeout
 from xtreemos.node.checkpoint.rollback import expiry
-from xtreemos.node.checkpoint.rollback.damage_check import Damage
 from xtreemos.node.checkpoint.rollback.restore_points import line_of
 from xtreemos.node.checkpoint.rollback.undo import FilesCannotGoBack, Terms
 from xtreemos.node.checkpoint.store import CheckpointStore, Label, NoCheckpoint, in_volume
@@ -155,7 +155,6 @@ class Checkpoints:
         self._jobs = saver.jobs
         self._vos = vos
         self._trust = trust
-        self._damage = Damage()
         self._timeout = ReadTimeout()
         self._failures: collections.OrderedDict[str, collections.Counter[bool]] = collections.OrderedDict()
         """How often the restore of a detached job has failed here, by `spares_checkpoint`, for the latest FAILING_MAX jobs."""
@@ -257,7 +256,7 @@ class Checkpoints:
         if is_tied:
             self._tied = {running.key, *(self._tied & self._jobs.live.keys())}
             why = f"the job has sockets at its own address, which needs release {Feature.KEPT_ADDRESSES.since}"
-            self._jobs.say(running, f"only node {self._jobs.node} can restore job {running.job}: {why}; upgrade another node")
+            self._jobs.say(running, f"{WARNING}only node {self._jobs.node} can restore job {running.job}: {why}; upgrade another node")
 
     async def save(
         self, running: RunningAttempt, name: str, *, drop: bool = False, stop: Stop | None = None, is_urgent: bool = False
@@ -405,7 +404,6 @@ class Checkpoints:
             async with self._laid_out(running, spec) as restore:
                 yield restore
         self._failures.pop(_run_of(spec), None)
-        self._damage.forget(spec)
 
     @contextlib.contextmanager
     def _giving_up(self, spec: JobSpec) -> Iterator[None]:
@@ -413,8 +411,7 @@ class Checkpoints:
         try:
             yield
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
-            is_damaged = isinstance(error, FilesCannotGoBack) and self._damage.is_lasting(spec, error.errno, time.monotonic())
-            if isinstance(error, FilesCannotGoBack) and error.is_outage and not is_damaged and (spec.detached or spec.part):
+            if isinstance(error, FilesCannotGoBack) and error.is_outage and (spec.detached or spec.part):
                 raise ShelfAway(error.message, error.hint, is_outage=True) from error
             failure, is_preempted = classify(error), spec.resume == spec.job
             awaits_space = (is_preempted or spec.always) and isinstance(error.__cause__, space_check.NoSpaceForJob)
@@ -427,8 +424,6 @@ class Checkpoints:
                 hint = "; ".join(filter(None, (error.hint, fate * own)))
                 needed = policy.PASSING_TRIES if may_pass else 1 if failure.is_permanent else policy.RESTORE_TRIES
                 raise NeverRestored(error.message, hint, is_everywhere=is_everywhere, is_lasting=tries[may_pass] >= needed) from error
-            if is_damaged and not spec.detached:
-                raise FilesCannotGoBack(error.message, error.hint) from error
             raise
 
     def _count_failure(self, run: str, *, may_pass: bool) -> collections.Counter[bool]:
@@ -530,7 +525,7 @@ class Checkpoints:
         except NoCheckpoint as error:
             if spec.retry == RETRY_MAX:
                 raise
-            running.notes.append(f"warning: its files are not rolled back, {APPENDS_TWICE}: {error.message}")
+            running.notes.append(f"{WARNING}its files are not rolled back, {APPENDS_TWICE}: {error.message}")
         else:
             running.note_rollback()
 
@@ -555,16 +550,17 @@ class Checkpoints:
         inputs = {one for part in parts for one in part.inputs}
         is_task, repeatable = "XOS_INDEX" in image.spec.env, image.spec.repeatable_children
         terms = Terms(spec.forced == label.id, tuple(inputs), is_task=is_task, repeatable_children=repeatable)
+        terms = terms if image.members else replace(terms, point="the job's start")
         try:
-            await moments.claim(whose, image.moment, spec.whole_job, spec.generation)
-            lines = await moments.go_back(whose, image.moment, running.container, terms)
-            return lines if image.members else [line.replace(" at the checkpoint", " at the job's start") for line in lines]
+            with self._timeout.reading(whose, label, "files"):
+                await moments.claim(whose, image.moment, spec.whole_job, spec.generation)
+                return await moments.go_back(whose, image.moment, running.container, terms)
         except FilesCannotGoBack as error:
             if image.members or not error.is_lasting:
                 raise
             again = f"`xos sub --again {spec.whole_job}`" if spec.detached or spec.whole_job != spec.job else "the job again"
             raise NoCheckpoint(
-                f"it had not been saved yet, and {error.message.replace(' the checkpoint', ' its start')}",
+                f"it had not been saved yet, and {error.message}",
                 f"check what the job has written so far, and run {again}, which begins anew with the files as they are; "
                 "with --retry, such a job does that by itself",
                 is_everywhere=True,

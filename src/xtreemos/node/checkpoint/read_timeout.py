@@ -1,5 +1,6 @@
-"""Bounds the wait for a checkpoint whose label can be read, and whose data cannot: all its replicas are on nodes that are down.
+"""Bounds the wait for a checkpoint whose label can be read, and whose data cannot: all replicas are damaged, or on nodes that are down.
 
+The data are the checkpoint's image and layers, its undo records, and the job's files that the rollback needs.
 An outage of the metadata server does not count, because the label cannot be read then. Each node counts by itself, and in memory,
 so a restart of xosd only makes the wait longer.
 """
@@ -14,6 +15,7 @@ from typing import Final
 from xtreemos.aem.recovery.policy import UNREADABLE_S
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.node.checkpoint.rollback.undo import FilesCannotGoBack
 from xtreemos.node.checkpoint.store import Label, checkpoint_of
 from xtreemos.node.volumes.checkpoint_volume import ShelfAway, Whose
 
@@ -34,12 +36,12 @@ class ReadTimeout:
         """Surround a read. `what` tells the reads of one checkpoint apart, since one may work while another fails.
 
         Raises:
-            ShelfAway: try again. BadImage: the read has failed for UNREADABLE_S; all releases know that verdict.
+            ShelfAway, FilesCannotGoBack: try again. BadImage: the read has failed for UNREADABLE_S; all releases know that verdict.
         """
         key = whose.vo, whose.user, label.id, label.made_at, what
         try:
             yield
-        except ShelfAway as error:
+        except (ShelfAway, FilesCannotGoBack) as error:
             if not error.is_outage:
                 raise
             name = checkpoint_of(label.id)
@@ -47,6 +49,8 @@ class ReadTimeout:
                 why = f"the data of checkpoint {name} has been unreadable for {span(UNREADABLE_S)}"
                 raise BadImage(why, f"when `xos fs osds` shows its nodes online, try `xos restart {name}`") from error
             why = f"{error.message} (checkpoint {name} is given up after {span(UNREADABLE_S)} of that)"
+            if isinstance(error, FilesCannotGoBack):
+                raise FilesCannotGoBack(why, error.hint, is_lasting=False, is_outage=True) from error
             raise ShelfAway(why, error.hint, is_outage=True) from error
         self._failing.pop(key, None)
 

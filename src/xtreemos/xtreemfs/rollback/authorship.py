@@ -7,8 +7,10 @@ Runs are recorded about once a second, so a node may fail with changes unrecorde
 and the job changes nothing without such a claim. The last claim of a failed node counts as a run of every file, except those
 that it names as *idle*: files that the job appends to, but has not written lately. Tasks of a sweep share such files.
 
-Two kinds of changes count as the job's without proof: those that only such a claim covers, and stores into a file that another program
-on the node can map too. Refusing them would refuse ordinary restores, so a rollback warns if something points to another program.
+Another program may write within that last claim too. The job's writes therefore carry its *tag* in the lowest digits of their mtimes,
+unless they build on a foreign change that no record shows yet. An mtime without the tag is another program's, or comes from a rarer
+change by the job, such as a truncation. A store into a file that another program on the node can map too is equally uncertain.
+Refusing these would refuse ordinary restores, so a rollback counts them as the job's, and warns.
 """
 
 from __future__ import annotations
@@ -16,20 +18,24 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable
 from typing import Final
+from zlib import crc32
 
 import msgspec
 
 from xtreemos.foundation import datemarks
-from xtreemos.xtreemfs.filetimes import interim
+from xtreemos.xtreemfs.filetimes import TAGS, has_tag, interim
 
 FOREVER_NS: Final = (1 << 63) - 1
 CLAIM_NS: Final = 3 * 10**9
 IDLE_NS: Final = 5 * 10**8
 """A job gives up its claim on what it has not changed for so long, with the next record."""
-OVERDUE_NS: Final = CLAIM_NS // 2
-"""A living node has normally replaced its claim before this last part of it."""
 APPENDED_MAX: Final = 64  # the latest files that were opened for appending; every record may name them all
 REMEMBERED_MAX: Final = 100_000  # files; then each begins a new run, which costs only space
+
+
+def tag_of(line: str) -> int:
+    """Return the tag of a job, which all its parts and attempts share. `line` is the name of its undo log."""
+    return crc32(line.encode()) % TAGS
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
@@ -59,8 +65,12 @@ class Activity(msgspec.Struct, frozen=True, array_like=True):
 class Tracker:
     """Collects the runs of one job on one mount."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, name: str, tag: int = 0) -> None:
+        self._name, self._tag = name, tag
+        self._known_ns: dict[int, int] = {}
+        """Inode -> the mtime that an undo record has, or that the job has left since."""
+        self._after_others: dict[int, int] = {}
+        """Inode -> `first_ns` of an unrecorded run that began with an unknown mtime."""
         self._latest: dict[int, Run] = {}
         self._unrecorded: dict[tuple[int, int], Run] = {}
         self._appended: dict[int, int] = {}
@@ -98,6 +108,23 @@ class Tracker:
         if ino in self._appended:
             self._appended[ino] = now_ns
 
+    def noted(self, ino: int, mtime_ns: int) -> None:
+        """An undo record has a file's mtime, so a rollback keeps the writes up to that time."""
+        if ino not in self._known_ns:
+            self._know(ino, mtime_ns)
+
+    def tag_for(self, ino: int, found_ns: int) -> int | None:
+        """Return the tag for the job's write to a file with this mtime; None if the tag could hide another program's write."""
+        return self._tag if ino not in self._after_others and self._is_known(ino, found_ns) else None
+
+    def _is_known(self, ino: int, mtime_ns: int) -> bool:
+        return mtime_ns in (0, self._known_ns.get(ino)) or has_tag(mtime_ns, self._tag)
+
+    def _know(self, ino: int, mtime_ns: int) -> None:
+        if len(self._known_ns) >= REMEMBERED_MAX:
+            self._known_ns.clear()
+        self._known_ns[ino] = mtime_ns
+
     def changed(self, ino: int, found_ns: int, left_ns: int, *, is_set: bool = False) -> None:
         """The job has changed a file's mtime from `found_ns` to `left_ns`. `is_set`: to a time of its choice, as utimensat(2) does."""
         run = self._latest.get(ino)
@@ -110,6 +137,9 @@ class Tracker:
         if len(self._latest) >= REMEMBERED_MAX:
             self._latest.clear()
         self._unrecorded[ino, run.first_ns] = run
+        if not self._is_known(ino, found_ns):
+            self._after_others[ino] = run.first_ns
+        self._know(ino, left_ns)
         if is_set:  # a run from that time to the next write would cover the writes of others
             self._latest.pop(ino, None)
         else:
@@ -130,6 +160,8 @@ class Tracker:
         self._newly_locked.difference_update(activity.locked)
         self._mapped_by_others.difference_update(activity.mapped_by_others)
         for run in activity.runs:
+            if self._after_others.get(run.ino) == run.first_ns:
+                del self._after_others[run.ino]
             if self._unrecorded.get((run.ino, run.first_ns)) is run:
                 del self._unrecorded[run.ino, run.first_ns]
 
@@ -175,20 +207,9 @@ class Authorship:
 
     def is_only_claimed(self, ino: int, mtime_ns: int) -> bool:
         """Tell whether a file's mtime counts as the job's only because of an open claim."""
-        return bool(self._claim_end_ns(ino, mtime_ns))
-
-    def is_overdue(self, ino: int, mtime_ns: int) -> bool:
-        """Tell whether such an mtime is so late that the job's node had probably failed before."""
-        return 0 < self._claim_end_ns(ino, mtime_ns) < mtime_ns + OVERDUE_NS
-
-    def _claim_end_ns(self, ino: int, mtime_ns: int) -> int:
-        """Return the end of the last claim that covers an mtime; 0 if none does, or if a run has that mtime."""
         if any(run.first_ns <= mtime_ns <= run.last_ns for run in self._runs.get(ino, {}).values()):
-            return 0
-        ends = (
-            until_ns for from_ns, until_ns, idle in self._claims.values() if from_ns <= mtime_ns <= until_ns and ino not in idle
-        )
-        return max(ends, default=0)
+            return False
+        return any(from_ns <= mtime_ns <= until_ns and ino not in idle for from_ns, until_ns, idle in self._claims.values())
 
     def is_shared(self, ino: int, mtime_ns: int, noted_ns: Iterable[int] = (), *, claims: bool = True) -> bool:
         """Tell whether another program has written to a file whose mtime is now `mtime_ns`. `noted_ns`: the mtimes to which it would go back.

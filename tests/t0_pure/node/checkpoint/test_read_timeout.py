@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -13,6 +14,7 @@ from xtreemos.aem.recovery.policy import UNREADABLE_S
 from xtreemos.errors import XosError
 from xtreemos.node.checkpoint.operations import Checkpoints
 from xtreemos.node.checkpoint.read_timeout import ReadTimeout
+from xtreemos.node.checkpoint.rollback.undo import FilesCannotGoBack
 from xtreemos.node.checkpoint.store import Label
 from xtreemos.node.volumes.checkpoint_volume import ShelfAway, Whose
 
@@ -64,10 +66,15 @@ def test_only_a_success_of_the_same_read_ends_its_outage(what, given_up):
     assert reads.fail([HOURS]) == given_up
 
 
-@pytest.mark.parametrize("detached", [True, False])
-def test_a_restore_says_how_long_it_waits_and_then_counts_the_checkpoint_as_damaged(detached):
-    reads, saver = Reads(), MagicMock(**{"whose_job.return_value": ALICE})
-    place = Mock(whose=ALICE, **{"get.side_effect": OSError(errno.ETIMEDOUT, "timed out")})
+@pytest.mark.parametrize(("detached", "unreadable"), [(True, "image"), (False, "image"), (True, "undo records")])
+def test_a_restore_says_how_long_it_waits_and_then_counts_the_checkpoint_as_damaged(detached, unreadable):
+    outage = FilesCannotGoBack("timed out", is_lasting=False, is_outage=True)
+    moments = AsyncMock(**{"go_back.side_effect": outage})
+    reads, saver = Reads(), MagicMock(moments=moments, **{"whose_job.return_value": ALICE})
+    image = SimpleNamespace(members=(), layers=None, locked=(), inputs=(), moment=b"", spec=Mock(env={}))
+    place = Mock(
+        whose=ALICE, get=Mock(side_effect=OSError(errno.ETIMEDOUT, "timed out") if unreadable == "image" else lambda *_: image)
+    )
     checkpoints = Checkpoints(saver, {}, None, show=None, others_differ=None, chains=None)
     checkpoints._timeout = reads.timeout
     checkpoints._locate, checkpoints._verify = AsyncMock(return_value=(place, b"")), AsyncMock(return_value=label())

@@ -15,7 +15,6 @@ from xtreemos.foundation.values import outage_errnos
 from xtreemos.node.checkpoint.image import file_locks
 from xtreemos.node.checkpoint.image.space_check import NoSpaceForJob
 from xtreemos.node.checkpoint.operations import Checkpoints
-from xtreemos.node.checkpoint.rollback import damage_check
 from xtreemos.node.checkpoint.rollback.undo import FilesCannotGoBack
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.volumes.checkpoint_volume import ShelfAway
@@ -89,25 +88,6 @@ def test_the_agent_of_a_part_is_told_to_wait_for_its_files():
         Checkpoints(IdleSaver(), {}, None, show=None, others_differ=None, chains=None)._giving_up(spec),
     ):
         raise FilesCannotGoBack("a file", is_lasting=False, is_outage=True)
-
-
-@pytest.mark.parametrize(("number", "is_given_up"), [(errno.EIO, True), (errno.ETIMEDOUT, False)])
-def test_only_a_lasting_io_error_ends_the_wait(gives_up, monkeypatch, number, is_given_up):
-    monkeypatch.setattr(damage_check, "EIO_S_MAX", 0)
-    error = FilesCannotGoBack("a file", is_lasting=False, is_outage=True, number=number)
-    assert any(gives_up(error) for _ in range(RESTORE_TRIES)) == is_given_up
-
-
-def test_io_errors_add_up_over_the_ids_of_parts_but_not_over_separate_outages():
-    seen = damage_check.Damage()
-
-    def is_lasting(hour):
-        spec = JobSpec(
-            job=job_name(hour), vo="demo", user="alice", argv=["sim"], resume="caaaaaaaaaaaa", part=Part(job_name(hour), 0, 2)
-        )
-        return seen.is_lasting(spec, errno.EIO, hour * 3600)
-
-    assert list(filter(is_lasting, [1, *range(100, 173)])) == [172]
 
 
 @pytest.mark.parametrize("retry", [True, False])

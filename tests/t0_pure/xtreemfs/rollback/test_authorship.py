@@ -8,10 +8,11 @@ import pytest
 from kits.virtualtime import run_virtual
 from xtreemos.foundation.datemarks import mark_of
 from xtreemos.xtreemfs.client.jobs.rollback_authorship import AuthorshipRecorder
+from xtreemos.xtreemfs.filetimes import TAGS, has_tag, interim, tagged
 from xtreemos.xtreemfs.rollback.authorship import CLAIM_NS, IDLE_NS, Activity, Authorship, Tracker
 from xtreemos.xtreemfs.rollback.undo_records import Depth, Old, StateAtRestorePoint, UndoRecord
 
-FILE, OWN, AT_MOMENT = 7, 8, 100
+FILE, OWN, AT_MOMENT, TAG = 7, 8, 100, 2000
 
 
 def of(*activities):
@@ -54,13 +55,26 @@ def test_the_open_claim_of_a_failed_node_covers_its_last_writes_and_no_later_one
     assert of(closed, opened).is_shared(FILE, 140, [AT_MOMENT])
 
 
-def test_only_an_unrecorded_change_late_in_an_open_claim_is_overdue():
+def test_only_an_unrecorded_change_within_an_open_claim_rests_on_that_claim():
     failed = of(writes("a", (100, 110), until_ns=CLAIM_NS))
-    times_ns = (110, 10**9, CLAIM_NS, CLAIM_NS + 1)
-    assert [failed.is_only_claimed(FILE, one) for one in times_ns] == [False, True, True, False]
-    assert [failed.is_overdue(FILE, one) for one in times_ns] == [False, False, True, False]
-    failed.add(Activity("b", CLAIM_NS - 1, 2 * CLAIM_NS))
-    assert not failed.is_overdue(FILE, CLAIM_NS), "another part has lived longer"
+    assert [failed.is_only_claimed(FILE, one) for one in (110, 10**9, CLAIM_NS, CLAIM_NS + 1)] == [False, True, True, False]
+
+
+def test_a_tag_delays_a_time_a_little_and_covers_only_that_time_and_its_interim_time():
+    time_ns = tagged(10**18, TAG)
+    assert 0 <= time_ns - 10**18 < TAGS
+    assert [one for one in range(time_ns - 9, time_ns + TAGS - 9) if has_tag(one, TAG)] == [interim(0, time_ns), time_ns]
+
+
+def test_a_write_gets_no_tag_while_that_would_hide_the_write_of_another_program():
+    tracker = Tracker("a", TAG)
+    tracker.noted(FILE, AT_MOMENT)
+    by_another_part = tagged(10**6, TAG)
+    assert [tracker.tag_for(FILE, found_ns) for found_ns in (0, AT_MOMENT, by_another_part, 105)] == [TAG, TAG, TAG, None]
+    tracker.changed(FILE, 105, 110)
+    assert [tracker.tag_for(FILE, found_ns) for found_ns in (0, 110)] == [None, None]
+    tracker.recorded(tracker.record(111, 0))
+    assert tracker.tag_for(FILE, 110) == TAG
 
 
 def test_a_store_that_others_may_have_made_is_the_jobs_and_stays_marked():

@@ -378,7 +378,8 @@ class Checkpointer:
             await thread_pools.locally(owner_folders.check_no_lock, self.pids(running), about.folders)
         dumped = await thread_pools.locally(space_check.memory_in_image, self.pids(running))
         space = min(volume_bytes, self.spare_bytes(is_alone=True) + min(dumped, precopy_bytes)), dumped
-        survey = await thread_pools.for_user(about.uid, self._survey_tmp, running, about.uid, self._tmp_job(running), space)
+        job = self._tmp_job(running) | {"is_checkpoint": is_checkpoint}
+        survey = await thread_pools.for_user(about.uid, self._survey_tmp, running, about.uid, job, space)
         if survey.left_out and not must:
             raise CannotMove(f"may need {survey.named}, which would stay behind")
         about, tmp = replace(about, largest_tmp=survey.largest, left_in_tmp=survey.named), survey.size_bytes
@@ -738,7 +739,7 @@ class Checkpointer:
 
 
 def _without_tmp(event: str, named: str) -> str:
-    return f"warning: {event} without {named}, which it has not used; a job keeps what it has opened in /tmp"
+    return f"{event} without {named}, which it has not used; a job keeps what it has opened in /tmp"
 
 
 def _members(folder: Path) -> tuple[tuple[str, int], ...]:

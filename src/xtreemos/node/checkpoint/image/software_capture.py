@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from xtreemos.aem.checkpoint_rules import WARNING
 from xtreemos.aem.status import RESUMES_ONLY
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope, tools
@@ -172,8 +173,8 @@ class Captures:
         if not capture.digest and running.exit is None:
             self._jobs.say(
                 running,
-                f"the software of node {self._jobs.node} cannot be stored: {capture.trouble}; the checkpoints of job {running.job} "
-                "need a node of the same distribution, and the capture is tried again later",
+                f"{WARNING}the software of node {self._jobs.node} cannot be stored: {capture.trouble}; "
+                f"the checkpoints of job {running.job} need a node of the same distribution, and the capture is tried again later",
             )
 
     async def wait(self, running: RunningAttempt, fresh_s: float, tell: Tell) -> Software:

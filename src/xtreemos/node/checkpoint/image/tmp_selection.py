@@ -1,8 +1,10 @@
 """Chooses the entries of a user's shared /tmp and /var/tmp that a saved job goes without. Pure; `tmp_archive.py` imports it.
 
 An *entry* is a name directly in one of these directories, with all that is below it. It is taken or left out whole, because a job
-would not notice that half of a data set is missing. An entry is left out only if it is large, the job has provably opened none of
-its files, and it exceeds an allowance. The job may still need it: another job may have staged it, before or after this job's start.
+would not notice that half of a data set is missing. An entry is left out only if it is large, and the job has provably opened none
+of its files. The job may still need it, because another job may have staged it, so some such entries are taken within an allowance.
+A checkpoint takes only those that are older than the job: a neighbour must not enlarge every checkpoint. A migration also takes
+newer ones, since the job would have found them if it had stayed.
 """
 
 from __future__ import annotations
@@ -52,21 +54,25 @@ class Entry(NamedTuple):
     largest: tuple[int, str]
 
 
-def left_out(entries: Iterable[Entry], spare_bytes: float, memory_bytes: int = 0) -> list[Entry]:
+def left_out(entries: Iterable[Entry], spare_bytes: float, memory_bytes: int = 0, *, is_checkpoint: bool = False) -> list[Entry]:
     """Return the entries to leave out, the largest first. `spare_bytes`: the space for the entries and the job's `memory_bytes`.
 
     If not all fit, older and smaller ones are preferred, and space is kept for the job's next checkpoint.
     """
     ordered = sorted(entries, key=lambda one: (not one.is_older, one.size_bytes))
-    optional = [one for one in ordered if not one.is_used and one.size_bytes > SMALL_BYTES]
-    optional_bytes = sum(one.size_bytes for one in optional)
-    needed_bytes = memory_bytes + sum(one.size_bytes for one in ordered) - optional_bytes
-    if optional_bytes <= min(STAGED_BYTES_MAX, spare_bytes - needed_bytes):
-        return []
-    allowance_bytes, left = min(STAGED_BYTES_MAX, spare_bytes - 2 * needed_bytes), []
-    for one in optional:
-        if one.size_bytes <= allowance_bytes:
-            allowance_bytes -= one.size_bytes
-        else:
-            left.append(one)
+    unused = [one for one in ordered if not one.is_used and one.size_bytes > SMALL_BYTES]
+    needed_bytes = memory_bytes + _bytes_of(ordered) - _bytes_of(unused)
+    left = [one for one in unused if is_checkpoint and not one.is_older]
+    staged = [one for one in unused if one not in left]
+    if _bytes_of(staged) > min(STAGED_BYTES_MAX, spare_bytes - needed_bytes):
+        allowance_bytes = min(STAGED_BYTES_MAX, spare_bytes - 2 * needed_bytes)
+        for one in staged:
+            if one.size_bytes <= allowance_bytes:
+                allowance_bytes -= one.size_bytes
+            else:
+                left.append(one)
     return sorted(left, key=lambda one: -one.size_bytes)
+
+
+def _bytes_of(entries: Iterable[Entry]) -> int:
+    return sum(one.size_bytes for one in entries)

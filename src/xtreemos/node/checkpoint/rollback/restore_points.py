@@ -189,7 +189,7 @@ class RestorePoints:
             return None
         except OSError as error:
             why = f"{folder}/{LINES} cannot be used: {error.strerror}"
-            raise FilesCannotGoBack(why, "try again", is_lasting=False, is_outage=error.errno in outage_errnos.IN_TRANSFER, number=error.errno) from error
+            raise FilesCannotGoBack(why, "try again", is_lasting=False, is_outage=error.errno in outage_errnos.IN_TRANSFER) from error
 
     async def stand_ins(self, whose: Whose, moment: bytes) -> PreservedInputs:
         """Return the stand-ins of a moment. Raises FilesNotKept."""
@@ -226,7 +226,7 @@ class RestorePoints:
             with file_operation(program.pid):
                 done = await _do(program, task, lambda inos: self._find_uses(whose, at.line, inos))
         if done.refusal is not None:
-            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting, is_outage=done.is_outage, number=done.errno)
+            raise FilesCannotGoBack(*done.refusal, is_lasting=done.is_lasting, is_outage=done.is_outage)
         return done.lines
 
     async def _find_uses(self, whose: Whose, line: str, inos: list[int]) -> object:

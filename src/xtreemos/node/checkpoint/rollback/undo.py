@@ -31,13 +31,15 @@ from zlib import crc32
 
 import msgspec
 
-from xtreemos.aem.checkpoint_rules import LASTING, OUTAGE
+from xtreemos.aem.checkpoint_rules import LASTING, OUTAGE, WARNING
 from xtreemos.errors import XosError
 from xtreemos.foundation import datemarks
 from xtreemos.node.checkpoint.rollback import read_side_effects, writer_exclusion
 from xtreemos.node.checkpoint.rollback.replaced_files import ReplacedFileStore
+from xtreemos.xtreemfs.filetimes import has_tag
 from xtreemos.xtreemfs.model import NUMBER_BITS, Use, make_ino, volume_of
 from xtreemos.xtreemfs.rollback import record_encryption
+from xtreemos.xtreemfs.rollback.authorship import tag_of
 from xtreemos.xtreemfs.rollback.undo_records import TAIL_BYTES, Input, Name, Old, StateAtRestorePoint, UndoRecord, bytes_name
 
 PART_BYTES: Final = 1 << 20
@@ -45,7 +47,6 @@ LINES_MAX: Final = 10
 PATH_CHARS_MAX: Final = 150  # the manager cuts a long refusal, and the remedy comes last
 CACHES: Final = frozenset({b"__pycache__", b".cache", b".nv", b".triton"})
 """Jobs that run side by side replace each other's files in these directories, and any version will do."""
-CHILDREN: Final = "the job has started child jobs since the checkpoint, whose changes to files cannot be rolled back"
 
 FindUses = Callable[[list[int]], dict[int, Use]]
 """Tells which of these inodes other programs have open, or as their working directory."""
@@ -57,14 +58,11 @@ class FilesCannotGoBack(XosError):
     fault = "environment"
     code = "files-cannot-go-back"
 
-    def __init__(
-        self, message: str, hint: str = "", *, is_lasting: bool = True, is_outage: bool = False, number: int | None = None
-    ) -> None:
-        """`is_lasting`: trying again later will not help. `is_outage`: the file servers or the mount have failed, with errno `number`."""
+    def __init__(self, message: str, hint: str = "", *, is_lasting: bool = True, is_outage: bool = False) -> None:
+        """`is_lasting`: trying again later will not help. `is_outage`: the file servers or the mount have failed."""
         super().__init__(message, hint)
         self.is_lasting = is_lasting
         self.is_outage = is_outage
-        self.errno = number
 
     def to_wire(self) -> dict[str, Any]:
         return super().to_wire() | {LASTING: self.is_lasting, OUTAGE: self.is_outage}
@@ -83,6 +81,8 @@ class Terms(msgspec.Struct, frozen=True):
     """The job is a task of an array. Any task may come first, so all accept an existing directory that they share."""
     repeatable_children: bool = False
     """The job's children may run twice."""
+    point: str = "the checkpoint"
+    """What messages call the restore point."""
 
 
 def _stat(path: bytes) -> os.stat_result | None:
@@ -140,7 +140,7 @@ class Rollback:
 
     def __init__(self, then: StateAtRestorePoint, line: bytes, aside: ReplacedFileStore, top: str, terms: Terms) -> None:
         """`line`: the folder of the segments. `aside`: where what is replaced goes."""
-        self._terms = terms
+        self._terms, self._point = terms, terms.point
         self._never_spared: set[int] = set()
         self._kept: dict[tuple[int, int, int], int] = {}
         """(Inode, mtime, size) of a file -> the byte from which on it has been copied aside."""
@@ -217,8 +217,11 @@ class Rollback:
                 " is as it was" if len(self._changed) == 1 else f" and {len(self._changed) - 1} more are as they were"
             )
             kept = " and ".join(map(self._said, self._aside.folders[:LINES_MAX]))
-            lines.insert(0, f"{what} at the checkpoint" + (f"; what was written since is in {kept}" if kept else ""))
-        return lines + [f"warning: {CHILDREN}; they may run twice"] * self._terms.has_children
+            lines.insert(0, f"{what} at {self._point}" + (f"; what was written since is in {kept}" if kept else ""))
+        return lines + [f"{WARNING}{self._children()}; they may run twice"] * self._terms.has_children
+
+    def _children(self) -> str:
+        return f"the job has started child jobs since {self._point}, whose changes to files cannot be rolled back"
 
     def _called(self, path: bytes) -> bytes:
         return b"/".join(self._was_called.get(name, name) for name in path.split(b"/"))
@@ -288,7 +291,7 @@ class Rollback:
     def _check_input(self, saved: Input, found: Input | None) -> None:
         if found in (saved, msgspec.structs.replace(saved, mtime_ns=datemarks.mark_of(saved.mtime_ns))):
             return
-        changed = f"{self._first_of({saved.path})} has changed since the checkpoint, and the job has it open for reading"
+        changed = f"{self._first_of({saved.path})} has changed since {self._point}, and the job has it open for reading"
         if found is None or found.size_bytes != saved.size_bytes:  # CRIU would refuse it
             raise FilesCannotGoBack(changed, "put the old file back, or run the job anew")
         if not self._terms.force:
@@ -316,7 +319,7 @@ class Rollback:
 
     def _refusal(self, note: UndoRecord, why: str) -> FilesCannotGoBack:
         return FilesCannotGoBack(
-            f"{self._said(note.path)} cannot be made as it was at the checkpoint: {why}", "put it back, or run the job anew"
+            f"{self._said(note.path)} cannot be made as it was at {self._point}: {why}", "put it back, or run the job anew"
         )
 
     @contextlib.contextmanager
@@ -361,33 +364,31 @@ class Rollback:
         planned = [(one, start) for one, start in planned if one.path not in spared]
         for one, start in planned:
             self._check_permitted(one, start)
-        doubts = self._doubts({one.path: one.file for one, start in planned if one.file and start is not None}, find_uses)
+        doubts = {one.path: why for one, start in planned if start is not None and (why := self._doubt(one))}
         for one, start in planned:
             if start is not None:
                 self._keep_aside(one.path, one.path, start)
             elif self._is_foreign_link(one):
                 self._lines.append(f"{self._said(one.path)} was another program's link to {os.fsdecode(os.readlink(one.path))!r}")
         self._lines += [
-            f"warning: the rollback of {self._said(path)} may undo a write of another program, {why}; "
+            f"{WARNING}the rollback of {self._said(path)} may undo a write of another program, {why}; "
             f"the replaced content is in {self._said(self._aside.copies[path])}"
             for path, why in sorted(doubts.items())
             if path in self._aside.copies  # a file with several names is copied once, and one that has only shrunk never
         ]
 
-    def _doubts(self, replaced: dict[bytes, os.stat_result], find_uses: FindUses) -> dict[bytes, str]:
-        """Return the files whose changes count as the job's although something points to another program, each with that evidence."""
-        authorship, doubts = self._then.authorship, {}
-        own = {path: file for path, file in replaced.items() if not _is_cache(path) and not self._is_shared(file)}
-        claimed = [file for file in own.values() if authorship.is_only_claimed(file.st_ino, file.st_mtime_ns)]
-        uses = find_uses([file.st_ino for file in claimed if file.st_uid == os.getuid()])
-        for path, file in own.items():
-            if file.st_ino in authorship.mapped_by_others:
-                doubts[path] = "which could change it through a memory mapping on the job's node"
-            elif uses.get(file.st_ino) == Use.WRITING:
-                doubts[path] = "which has it open for writing"
-            elif authorship.is_overdue(file.st_ino, file.st_mtime_ns):
-                doubts[path] = "since it was changed after the job's node had fallen silent"
-        return doubts
+    def _doubt(self, one: _Entry) -> str:
+        """Return why a file's changes, which count as the job's, may be another program's; "" if they are the job's."""
+        file, authorship = one.file, self._then.authorship
+        if file is None or _is_cache(one.path) or self._is_shared(file):
+            return ""
+        if file.st_ino in authorship.mapped_by_others:
+            return "which could change it through a memory mapping on the job's node"
+        if authorship.is_only_claimed(file.st_ino, file.st_mtime_ns):
+            is_proven = has_tag(file.st_mtime_ns, tag_of(os.fsdecode(os.path.basename(self._line))))
+        else:  # a time that was set, as by `cp -p`, has no tag; under a new name the file is taken for one that the job was unpacking
+            is_proven = one.old is None or not self._then.is_shared(file.st_ino, file.st_mtime_ns)
+        return "" if is_proven else "since it was changed at the time when the job's node failed"
 
     def _lock(self, entries: list[_Entry], locks: contextlib.ExitStack, find_uses: FindUses) -> None:
         """Keep writers out. A BSD lock counts if its holder writes, or may write and takes turns with the job."""
@@ -500,19 +501,19 @@ class Rollback:
                 for path in conflicts
                 if not read_side_effects.is_written_by_readers(path, _head(path, read_side_effects.HEADER_BYTES))
             }
-            reason = f"both the job and another program have changed {self._first_of(edited or conflicts)} since the checkpoint"
+            reason = f"both the job and another program have changed {self._first_of(edited or conflicts)} since {self._point}"
             looked = "the other programs have only run `git status` or SQLite queries (which write too) and have ended"
             reasons.append((reason, "the other program's changes may be undone too" if edited else looked))
         if foreign := self._foreign_in(exclusive, spared):
-            reason = f"another program has written {self._first_of(foreign)} in a directory that the job made after the checkpoint"
+            reason = f"another program has written {self._first_of(foreign)} in a directory that the job made after {self._point}"
             reasons.append((reason, "the job accepts an existing directory, as `mkdir -p` does"))
             remedy = remedy if conflicts else f"move such files away and restore the job again, or {remedy}"
         if self._terms.has_children and not self._terms.repeatable_children:
-            reason = f"{CHILDREN}, and it was submitted without --repeatable-children"
+            reason = f"{self._children()}, and it was submitted without --repeatable-children"
             reasons.append((reason, "those child jobs have ended and can safely run twice"))
         is_lasting = bool(reasons)
         if contested and not foreign:
-            reason = f"another program uses {self._first_of(contested)}, which is newer than the checkpoint"
+            reason = f"another program uses {self._first_of(contested)}, which is newer than {self._point}"
             reasons.append((reason, "the program that uses the new path can do without it"))
             remedy = remedy if is_lasting else "restore the job again when that program has finished"
         if reasons:
@@ -670,7 +671,7 @@ class Rollback:
             return False
         self._lines.append(
             f"{self._said(path)} is not rolled back, because another program has written to it too; "
-            "it may get the job's output since the checkpoint a second time"
+            f"it may get the job's output since {self._point} a second time"
         )
         return True
 
@@ -723,7 +724,7 @@ class Rollback:
             return
         is_new = called == path and not self._is_wanted(found.st_ino)
         if is_new and (found.st_ino in self._in_use or self._is_held_lock_file(path, found)):
-            self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: another program uses it")
+            self._lines.append(f"{self._said(path)} was made after {self._point}, and stays: another program uses it")
             return
         if stat.S_ISDIR(found.st_mode):
             if not _remove_if_empty(path):
@@ -743,7 +744,7 @@ class Rollback:
                 f"the rollback is unfinished, because another program has put files into {self._first_of({path})} meanwhile",
                 "move those files away, and restore the job again",
             )
-        self._lines.append(f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there")
+        self._lines.append(f"{self._said(path)} was made after {self._point}, and stays: other programs have put files there")
 
     # ------------------------------------------------------------------------------------------------------------- modes
 

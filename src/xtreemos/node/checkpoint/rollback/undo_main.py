@@ -21,6 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from xtreemos.aem.checkpoint_rules import WARNING
 from xtreemos.foundation.values import outage_errnos
 from xtreemos.names import own_gid
 from xtreemos.node.checkpoint.rollback.replaced_files import ReplacedFileStore
@@ -60,7 +61,6 @@ class Done(msgspec.Struct, frozen=True):
     """Why it was not done, and what to do."""
     is_lasting: bool = True
     is_outage: bool = False
-    errno: int | None = None
     lines: list[str] = []
     volumes: set[str] = set()
     """After a drop: those that may have snapshots for this line."""
@@ -118,7 +118,7 @@ def _undo(task: Task) -> Done:
     undoing = Rollback(
         then, os.fsencode(task.line), ReplacedFileStore(os.fsencode(task.aside), task.anywhere), task.top, task.terms
     )
-    return Done(lines=[GAP] * has_gap + undoing.run(_find_uses))
+    return Done(lines=[WARNING + GAP] * has_gap + undoing.run(_find_uses))
 
 
 def _find_uses(inos: list[int]) -> dict[int, Use]:
@@ -223,7 +223,6 @@ def main() -> None:
             refusal,
             is_lasting=isinstance(error, PermissionError),
             is_outage=error.errno in outage_errnos.IN_TRANSFER,
-            errno=error.errno,
         )
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(done))
 

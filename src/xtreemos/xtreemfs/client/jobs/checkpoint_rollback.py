@@ -91,6 +91,7 @@ class UndoRecorder:
         self._uids.update(one.uid for one in self._roll.entries.values())
         self._writers.clear()
         self._operations.files.report_writes(self._written if self._segments else None)
+        self._operations.files.tag_writes(self._tag_for if self._segments else None)
         self._operations.files.check_claims(self._check_claim if self._segments else None)
 
     # ---------------------------------------------------------------------------------------------------------- requests
@@ -191,7 +192,7 @@ class UndoRecorder:
         inode = self._client.inodes.get(ino)
         return (inode is not None and inode.kernel.backing is not None) or ino in self._client.passthrough.lent
 
-    def _segment_of(self, q: m.Write, ino: int) -> Segment | None:
+    def _segment_of(self, q: m.Write | m.CopyFileRange, ino: int) -> Segment | None:
         """Return the segment in which a program's write to a file is recorded."""
         if q.uid not in self._uids:
             return None
@@ -213,23 +214,41 @@ class UndoRecorder:
 
         raise Unclaimed(claimed)
 
+    def _tag_for(self, q: m.Write | m.CopyFileRange, inode: Inode) -> int | None:
+        """Return the tag for the mtime of a job's write; None for other writes."""
+        if isinstance(q, m.Write) and q.write_flags & c.WRITE_CACHE:
+            segment = next(self._storing(inode), None)
+            if segment is not None and self._foreign_mappers(segment, inode):
+                return None
+        else:
+            segment = self._segment_of(q, inode.ino)
+        return None if segment is None else segment.recording.tag_for(inode.ino, inode.size and inode.mtime_ns)
+
+    def _storing(self, inode: Inode) -> Iterator[Segment]:
+        """Yield the segments of the jobs that may have stored into a mapping of a file."""
+        for job, one in self._segments.items():
+            if one.has(inode.ino, Depth.BYTES) or (job in self._inherited and inode.opened.writer in (None, one.followed.uid)):
+                yield one
+
     def _written(self, q: m.Write, inode: Inode, found_ns: int) -> None:
         """Record a write as its job's."""
         if q.write_flags & c.WRITE_CACHE:
-            for job, one in self._segments.items():
-                if one.has(inode.ino, Depth.BYTES) or (job in self._inherited and inode.opened.writer in (None, one.followed.uid)):
-                    self._written_back(one, q, inode, found_ns)
+            for one in self._storing(inode):
+                self._written_back(one, q, inode, found_ns)
         elif (own := self._segment_of(q, inode.ino)) is not None:
             own.recording.changed(inode.ino, found_ns, inode.mtime_ns)
 
     def _written_back(self, segment: Segment, q: m.Write, inode: Inode, found_ns: int) -> None:
         """The kernel does not say who has stored into a page. So it counts as the job's, unless only other programs can map the file."""
-        foreign = {fh for fh, _writes, _uid in inode.opened.openers if self._is_foreign_mapper(fh, segment.followed.line)}
+        foreign = self._foreign_mappers(segment, inode)
         if q.fh in foreign and len(foreign) == inode.opened.mappers:
             return
         if foreign:
             segment.recording.maps_with_others(inode.ino)
         segment.recording.changed(inode.ino, found_ns, inode.mtime_ns)
+
+    def _foreign_mappers(self, segment: Segment, inode: Inode) -> set[int]:
+        return {fh for fh, _writes, _uid in inode.opened.openers if self._is_foreign_mapper(fh, segment.followed.line)}
 
     def _is_foreign_mapper(self, fh: int, line: str) -> bool:
         """Tell whether a handle allows stores into a mapping, and is known to belong to no part or attempt of a line's job."""

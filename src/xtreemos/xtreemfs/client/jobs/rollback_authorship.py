@@ -28,11 +28,15 @@ class AuthorshipRecorder:
     """
 
     def __init__(
-        self, write: Callable[[Activity], Awaitable[None]], now_ns: Callable[[], int], start: Callable[[Awaitable[object]], None]
+        self,
+        write: Callable[[Activity], Awaitable[None]],
+        now_ns: Callable[[], int],
+        start: Callable[[Awaitable[object]], None],
+        tag: int = 0,
     ) -> None:
         """`write` returns when a record is on the disks, or raises FuseError. `now_ns` is the clock of mtimes. `start` runs a task."""
         self._write, self._now_ns, self._start = write, now_ns, start
-        self._tracker = Tracker(secrets.token_hex(4))
+        self._tracker = Tracker(secrets.token_hex(4), tag)
         self._turn = asyncio.Lock()
         self._until_ns = self._active_ns = 0
         self._idle: set[int] = set()
@@ -54,6 +58,14 @@ class AuthorshipRecorder:
     def maps_with_others(self, ino: int) -> None:
         """See `Tracker.maps_with_others`. The record of the store includes that."""
         self._tracker.maps_with_others(ino)
+
+    def noted(self, ino: int, mtime_ns: int) -> None:
+        """See `Tracker.noted`."""
+        self._tracker.noted(ino, mtime_ns)
+
+    def tag_for(self, ino: int, found_ns: int) -> int | None:
+        """See `Tracker.tag_for`."""
+        return self._tracker.tag_for(ino, found_ns)
 
     def has_claim(self, ino: int) -> bool:
         """Tell whether the job may change a file now; else it has to `claim` first."""

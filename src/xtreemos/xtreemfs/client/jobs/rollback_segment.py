@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol import snapshots as ps
 from xtreemos.xtreemfs.rollback import record_encryption
-from xtreemos.xtreemfs.rollback.authorship import Activity
+from xtreemos.xtreemfs.rollback.authorship import Activity, tag_of
 from xtreemos.xtreemfs.rollback.undo_records import (
     COPIED_BYTES,
     GAP_ATTRIBUTE,
@@ -85,7 +85,7 @@ class Segment:
         self._turn = asyncio.Lock()
         self._key = b""
         self.has_gap = False
-        self.recording = AuthorshipRecorder(self._record, self._now_ns, within.client.start)
+        self.recording = AuthorshipRecorder(self._record, self._now_ns, within.client.start, tag_of(followed.line))
 
     def has_name(self, name: Name) -> bool:
         """Whether a name is noted."""
@@ -192,6 +192,7 @@ class Segment:
         self._names.update(way[-1:])
         if old is not None:
             self._depths[old.ino] = max(old.depth, self._depths.get(old.ino, Depth.NAME))
+            self.recording.noted(old.ino, old.mtime_ns)
             if old.depth == Depth.LENGTH:
                 self._lengths.setdefault(old.ino, old.size)
 

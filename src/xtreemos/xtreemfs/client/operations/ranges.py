@@ -204,7 +204,7 @@ class Copies:
             length = await data.room_for(at, len(part))
             self.client.stakes.changed(q.pid, inode.ino)
             found_ns = inode.size and inode.mtime_ns
-            self.files.take(inode, at, part[:length], lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
+            self.files.take(inode, at, part[:length], lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0), q=q)
             self.client.stakes.edited(q.pid, inode, found_ns)
             await self.client.pages.supersede(inode, Lacking([(at, at + length)]))
             return length

@@ -42,9 +42,14 @@ def test_a_tmp_of_at_most_1_gib_is_taken_whole_if_it_fits():
     assert left_out(entries, 1123 * MIB, 100 * MIB) == entries[2:]
 
 
+def test_a_checkpoint_takes_no_large_unused_entry_that_is_newer_than_its_job():
+    entries = [entry("own", 24 * MIB, is_used=True), entry("staged", 300 * MIB, is_older=True), entry("neighbour", 300 * MIB)]
+    assert left_out(entries, math.inf, is_checkpoint=True) == entries[2:]
+
+
 def test_a_job_that_need_not_move_stays_with_the_files_that_it_might_lose(monkeypatch):
     saver = Mock(check_no_loss=AsyncMock(), requirements=AsyncMock(), _with_addresses=AsyncMock(), spare_bytes=lambda **_: 0)
-    saver.pids.return_value = []
+    saver.pids.return_value, saver._tmp_job.return_value = [], {}
     saver._survey_tmp.return_value = dump_restore._TmpSurvey(left_out={"tmp/big": "/tmp/big (2000 MiB)"})
     monkeypatch.setattr(dump_restore, "replace", lambda *_, **__: Mock(folders=(), uid=1))
     with pytest.raises(CannotMove, match=r"may need /tmp/big \(2000 MiB\)"):
