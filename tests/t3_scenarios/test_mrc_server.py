@@ -588,6 +588,7 @@ def test_a_file_whose_osd_is_away_can_be_looked_at_and_removed_once_it_lost_its_
     async def work(grid):
         a, root = await world(grid)
         inos = [(await a.create(root, name, near=node)).entry.attr.ino for name, node in (("f", "n1"), ("g", "n1"), ("h", "n2"))]
+        await a.call("mrc.release", messages.Release(inos[0], 2, pin=True))  # the MRC remembers that the file is open
         for osd in grid.osds.values():
             osd.away = True
         a.cut()

@@ -1,9 +1,7 @@
 """A checkpoint keeps exactly the layers that it names."""
 
 import contextlib
-import errno
 import time
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -80,17 +78,3 @@ def test_no_link_is_followed(place):
     assert (place.folder / "other" / layer.name).exists()
     with pytest.raises(BadImage, match="missing"):
         place.layers(JOB).probe([layer])
-
-
-def test_the_unfinished_image_of_a_dead_node_prevents_no_save(place, monkeypatch):
-    stuck, unlink = place.folder / f".{JOB}.new", Path.unlink
-
-    def unlink_unless_stuck(path, **how):
-        if path == stuck:
-            raise OSError(errno.ETIMEDOUT, "its only replica is down")
-        unlink(path, **how)
-
-    stuck.touch()
-    monkeypatch.setattr(Path, "unlink", unlink_unless_stuck)
-    image = put(place, write(place))
-    assert (place.describe(JOB), list(place.folder.glob(".*"))) == (image, [stuck])

@@ -420,7 +420,8 @@ def test_a_job_is_saved_with_the_large_temporary_files_that_it_may_need_and_with
         xos logs $job 2>&1; xos logs $again 2>&1
     """
     said = run(grid, script)
-    assert said.count("closed first later read read/a read/b staged\n") == 2, said
+    migrated, restored = "closed first later read read/a read/b staged\n", "closed first read read/a read/b staged\n"
+    assert (said.count(migrated), said.count(restored)) == (1, 1), said
     assert set(re.findall(r"(\w+) without /tmp/\S+\.big \(1100 MiB\)", said)) == {"saved", "migrates", "resumes"}, said
 
 

@@ -142,8 +142,9 @@ class CheckpointStore:
         """Store an image whose members are in `files`, in the place of one of the same id. It is there whole and on the disks, or not at all."""
         key, digest = os.urandom(KEY_BYTES), hashlib.sha256()
         head, cipher = msgspec.msgpack.encode(image), _cipher(key).encryptor()
+        fresh = self.folder / f".{label.id}.new"
         with acting_as(self.whose):
-            fresh = self._free_path(label.id)
+            fresh.unlink(missing_ok=True)
             file = open(fresh, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115  # closed below
         try:
             for piece in itertools.chain([len(head).to_bytes(4, "big") + head], self._while_space_lasts(files, image, file)):
@@ -167,15 +168,6 @@ class CheckpointStore:
             with contextlib.suppress(OSError), file, acting_as(self.whose):  # the file is also closed after the job's lease
                 fresh.unlink(missing_ok=True)
                 file.close()
-
-    def _free_path(self, name: str) -> Path:
-        """Return where an image is written. A node that has died in a save may have the only replica of the usual file."""
-        usual = self.folder / f".{name}.new"
-        try:
-            usual.unlink(missing_ok=True)
-        except TimeoutError:
-            return self.folder / f".{name}.{os.urandom(4).hex()}.new"
-        return usual
 
     def _check_layers(self, name: str, image: Image, *, is_stored: bool = False) -> None:
         """The user may `remove` a checkpoint while the next one, which needs the same layers, is being stored."""

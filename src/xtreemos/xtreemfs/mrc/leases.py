@@ -336,8 +336,11 @@ class LeaseDriver:
         return needs
 
     def is_stuck(self, client: str, ino: int) -> bool:
-        """Tell whether an inode is `unfenced` and nobody else has anything of it: all but its bytes and its true length is known, and may change."""
-        return ino in self.unfenced and not self.table.others(client, ino)
+        """Tell whether an inode is `unfenced` and no other client has a lease of it.
+
+        All but its bytes and its true length is known then, and may change. A client that only has the file open caches nothing.
+        """
+        return ino in self.unfenced and not any(self.table.others(client, ino))
 
     @property
     def last_epoch(self) -> int:
