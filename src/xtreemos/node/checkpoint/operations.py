@@ -234,12 +234,14 @@ class Checkpoints:
             except NotCaptured as error:
                 tell(f"{error.message}; the checkpoint needs a node of the same distribution")
 
-    async def prepare(self, place: CheckpointStore, running: RunningAttempt, spec: JobSpec, draft: Draft | None) -> Image:
+    async def prepare(self, place: CheckpointStore, running: RunningAttempt, spec: JobSpec, draft: Draft | None, *, stops: bool = False) -> Image:
         """Do all that needs no freeze, in the job's turn. Return its description. Raises XosError."""
         self._sweep_daily(running, place.whose, place)
         await self._saver.moments.presync(place.whose, running.container, since_at=running.started_at)
         spare_bytes, precopy_bytes = await in_volume(place.whose, place.spare_bytes), draft.plan_spool() if draft else 0
-        about = await self._saver.measured(running, spec, is_checkpoint=True, precopy_bytes=precopy_bytes, volume_bytes=spare_bytes)
+        about = await self._saver.measured(
+            running, spec, is_checkpoint=True, precopy_bytes=precopy_bytes, volume_bytes=spare_bytes, stops=stops
+        )
         with space_check.naming(about.largest_tmp):
             await in_volume(place.whose, place.check_space, about.expected_bytes - (draft.repeated_bytes if draft else 0))
         await self._warn_if_tied(running, about)
@@ -297,7 +299,7 @@ class Checkpoints:
     async def _save(
         self, place: CheckpointStore, running: RunningAttempt, spec: JobSpec, *, name: str, stop: Stop | None, draft: Draft | None
     ) -> tuple[Label, int]:
-        about = await self.prepare(place, running, spec, draft)
+        about = await self.prepare(place, running, spec, draft, stops=stop is not None)
         self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
         async with self._saver.held(running, about, hide=draft.hide if draft else None, replaces=name == running.job) as held:
             if draft:

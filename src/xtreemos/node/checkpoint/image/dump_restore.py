@@ -366,10 +366,12 @@ class Checkpointer:
         precopy_bytes: int = 0,
         volume_bytes: float = math.inf,
         must: bool = True,
+        stops: bool = False,
     ) -> Image:
         """Return `describe` with the job's sizes, and book the space to save it for the rest of its `turn`. Raises NoSpaceForJob, CannotMove.
 
         `volume_bytes`: what the volume of a checkpoint can spare. Unless the job `must` be saved, it is refused rather than lose files.
+        A job that `stops` in its checkpoint takes the same temporary files as one that migrates.
         """
         await self.check_no_loss(running)
         about, folder = await self._with_addresses(running, self.describe(running, spec)), self.folder(running)
@@ -378,7 +380,7 @@ class Checkpointer:
             await thread_pools.locally(owner_folders.check_no_lock, self.pids(running), about.folders)
         dumped = await thread_pools.locally(space_check.memory_in_image, self.pids(running))
         space = min(volume_bytes, self.spare_bytes(is_alone=True) + min(dumped, precopy_bytes)), dumped
-        job = self._tmp_job(running) | {"is_checkpoint": is_checkpoint}
+        job = self._tmp_job(running) | {"keeps_running": is_checkpoint and not stops}
         survey = await thread_pools.for_user(about.uid, self._survey_tmp, running, about.uid, job, space)
         if survey.left_out and not must:
             raise CannotMove(f"may need {survey.named}, which would stay behind")

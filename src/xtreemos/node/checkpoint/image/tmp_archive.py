@@ -138,11 +138,11 @@ class Packer:
         self._linked: dict[int, str] = {}
         """The first name of each inode that has several."""
 
-    def survey(self, spare_bytes: float, memory_bytes: int = 0, *, is_checkpoint: bool = False) -> dict[str, Any]:
+    def survey(self, spare_bytes: float, memory_bytes: int = 0, *, keeps_running: bool = False) -> dict[str, Any]:
         """Return the size of the archive, its largest file, and the entries to leave out, by their names and for a message."""
         names = [f"{place}/{name}" for place in PLACES if os.path.isdir(place) for name in os.listdir(place)]
         entries = [self._entry(name) for name in names]
-        left = tmp_selection.left_out(entries, spare_bytes, memory_bytes, is_checkpoint=is_checkpoint)
+        left = tmp_selection.left_out(entries, spare_bytes, memory_bytes, keeps_running=keeps_running)
         taken = set(entries) - set(left)
         size_bytes, largest = max((one.largest for one in taken), default=(0, ""))
         return {
@@ -297,8 +297,8 @@ def main() -> None:
     _confine(disk, int(uid), ignores_modes=action != "unpack")
     try:
         if action == "survey":
-            space, is_checkpoint = arguments.pop("space"), arguments.pop("is_checkpoint")
-            print(json.dumps(_packer(**arguments).survey(*space, is_checkpoint=is_checkpoint)), flush=True)
+            space, keeps_running = arguments.pop("space"), arguments.pop("keeps_running")
+            print(json.dumps(_packer(**arguments).survey(*space, keeps_running=keeps_running)), flush=True)
         elif action == "pack":
             left_out = arguments.pop("left_out", ())
             _packer(**arguments).pack(left_out)

@@ -3,8 +3,8 @@
 An *entry* is a name directly in one of these directories, with all that is below it. It is taken or left out whole, because a job
 would not notice that half of a data set is missing. An entry is left out only if it is large, and the job has provably opened none
 of its files. The job may still need it, because another job may have staged it, so some such entries are taken within an allowance.
-A checkpoint takes only those that are older than the job: a neighbour must not enlarge every checkpoint. A migration also takes
-newer ones, since the job would have found them if it had stayed.
+If the job keeps running, only those are taken that are older than the job: a neighbour must not enlarge every checkpoint.
+A migration or a preemption also takes newer ones, since the job would have found them if it had stayed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Entry(NamedTuple):
     largest: tuple[int, str]
 
 
-def left_out(entries: Iterable[Entry], spare_bytes: float, memory_bytes: int = 0, *, is_checkpoint: bool = False) -> list[Entry]:
+def left_out(entries: Iterable[Entry], spare_bytes: float, memory_bytes: int = 0, *, keeps_running: bool = False) -> list[Entry]:
     """Return the entries to leave out, the largest first. `spare_bytes`: the space for the entries and the job's `memory_bytes`.
 
     If not all fit, older and smaller ones are preferred, and space is kept for the job's next checkpoint.
@@ -62,7 +62,7 @@ def left_out(entries: Iterable[Entry], spare_bytes: float, memory_bytes: int = 0
     ordered = sorted(entries, key=lambda one: (not one.is_older, one.size_bytes))
     unused = [one for one in ordered if not one.is_used and one.size_bytes > SMALL_BYTES]
     needed_bytes = memory_bytes + _bytes_of(ordered) - _bytes_of(unused)
-    left = [one for one in unused if is_checkpoint and not one.is_older]
+    left = [one for one in unused if keeps_running and not one.is_older]
     staged = [one for one in unused if one not in left]
     if _bytes_of(staged) > min(STAGED_BYTES_MAX, spare_bytes - needed_bytes):
         allowance_bytes = min(STAGED_BYTES_MAX, spare_bytes - 2 * needed_bytes)

@@ -44,7 +44,7 @@ def test_a_tmp_of_at_most_1_gib_is_taken_whole_if_it_fits():
 
 def test_a_checkpoint_takes_no_large_unused_entry_that_is_newer_than_its_job():
     entries = [entry("own", 24 * MIB, is_used=True), entry("staged", 300 * MIB, is_older=True), entry("neighbour", 300 * MIB)]
-    assert left_out(entries, math.inf, is_checkpoint=True) == entries[2:]
+    assert left_out(entries, math.inf, keeps_running=True) == entries[2:]
 
 
 def test_a_job_that_need_not_move_stays_with_the_files_that_it_might_lose(monkeypatch):
