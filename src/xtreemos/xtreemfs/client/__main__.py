@@ -24,6 +24,7 @@ from xtreemos.xtreemfs.client.backups import BackupService, ManifestIdentities
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
+from xtreemos.xtreemfs.client.fencing.fence import Fence
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities, StandIns
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.jobs.writers import Writers
@@ -219,6 +220,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         passthrough=client.passthrough.is_wanted,
     )
     operations = Operations(client)
+    Fence(operations, place.mountpoint)
     if found.users and found.control:
         client.stakes.publish(Writers(found.control), all_jobs_as_one=found.all_jobs_as_one)
     jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}

@@ -11,6 +11,7 @@
     loss    a job has lost changes
     unsynced a job's changes of a file may not be on the disks (`unsynced`)
     locker  the job that takes locks through an open file
+    fenced  an open file whose mappings are not written back, because their program has lost a lock
 
 Rows have one size; the kind is its last byte and is written last (and cleared first), so that a row that is there is whole, wherever
 the kill comes. Slot 0 is the head. The memory is shared: another process maps it and reads the rows.
@@ -56,6 +57,7 @@ class _Kind(IntEnum):
     LOSS = 9
     LOCKER = 10
     UNSYNCED = 11
+    FENCED = 12
 
 
 @functools.lru_cache(maxsize=1024)
@@ -206,6 +208,11 @@ class Ledger:
         """It was closed."""
         self._remove(_Kind.FILE, fh)
         self._remove(_Kind.LOCKER, fh)
+        self._remove(_Kind.FENCED, fh)
+
+    def fence(self, fh: int) -> None:
+        """No mapping is written back through an open file any more."""
+        self._add(_Kind.FENCED, fh)
 
     def note_locker(self, fh: int, job: str) -> None:
         """A job takes locks through an open file; "" stands for a program outside jobs."""
@@ -284,6 +291,10 @@ class Ledger:
         """Return the `job_key` of the job that locks through an open file; 0 for another program, None if none is noted."""
         slot = self._slots.get((_Kind.LOCKER, fh))
         return _ROW.unpack_from(self._memory, slot * _BYTES)[1] if slot else None
+
+    def is_fenced(self, fh: int) -> bool:
+        """Tell whether `fence` was called for an open file."""
+        return (_Kind.FENCED, fh) in self._slots
 
     def proofs(self) -> dict[int, bytes]:
         """Return the proofs for open files, by inode."""

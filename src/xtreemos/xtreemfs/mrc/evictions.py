@@ -12,6 +12,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.mrc.abandoned import AbandonedFiles
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.state import State
@@ -49,6 +50,7 @@ class Evictions:
                 self.note(ino, clients[alias], row.epoch)
             else:
                 self._ended.add((ino, alias))
+        self.abandoned = AbandonedFiles([*self._rows, *(ino for ino, _alias in self._ended)])
 
     def writer_of(self, ino: int) -> str:
         """Return the client that may resume writing a file, or ""."""

@@ -102,6 +102,8 @@ class Worker:
         if volume_of(effect.ino) in self.core.moving.closed:  # it had no writer when it was sealed, and may have another server's by now
             self.core.leasing.feed(table.Fenced(effect.ino))
             return
+        if effect.epoch:
+            self.core.evictions.abandoned.add(effect.ino)
         inode = self.core.state.find_inode(effect.ino) if effect.client in self.core.nodes else None
         if inode is not None and inode.is_file:
             self.core.evictions.note(effect.ino, effect.client, effect.epoch)

@@ -260,6 +260,8 @@ class Grant(Message, frozen=True, array_like=True):
     """In the answer to `Acquire`: whether the previous WRITE lease was that of the killed process whose mount the client took over, or the one of `resumes`. Nil: not known."""
     key: bytes = b""
     """With a capability for an encrypted file: that file's key. It stands beside the capability, which OSDs see."""
+    abandoned: bool = False
+    """With a WRITE lease: the file's last writer was evicted, so the file may lack that writer's last changes."""
 
 
 class Lookup(Message, frozen=True, array_like=True):

@@ -112,7 +112,7 @@ NO_NAMES: Final = FolderNames()
 class Inode(Attributes):
     """One inode: its attributes, and the records beside them."""
 
-    __slots__ = ("data", "interim_ns", "kernel", "names", "opened")
+    __slots__ = ("abandoned_epoch", "data", "interim_ns", "kernel", "names", "opened")
 
     def __init__(self, ino: int, attr: Attr) -> None:
         Attributes.__init__(self, ino, attr)  # faster than `super`: a listing makes many
@@ -120,6 +120,8 @@ class Inode(Attributes):
         self.kernel = KernelView()
         self.opened = Opened()
         self.data: FileData | None = None
+        self.abandoned_epoch = 0
+        """Of the latest lease that came with `Grant.abandoned`; negative once that has been dealt with."""
         self.interim_ns = 0  # `filetimes.interim` of the last write
 
     def data_in(self, store: Limits) -> FileData:
@@ -143,6 +145,12 @@ class Inode(Attributes):
         super().take_grant(grant)
         if grant.epoch:
             self.kernel.note_write_lease(grant.epoch, resumed=grant.resumed is not False)
+            if grant.abandoned and grant.epoch != -self.abandoned_epoch:
+                self.abandoned_epoch = grant.epoch
+
+    def end_abandoned(self) -> None:
+        """The file has been examined after its writer's eviction."""
+        self.abandoned_epoch = -abs(self.abandoned_epoch)
 
     def take_attr(self, attr: Attr, asked_at: int = 0) -> None:
         """Take attributes from the MRC, unless ours are newer; own changes stay on top."""

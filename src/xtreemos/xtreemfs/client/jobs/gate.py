@@ -33,7 +33,7 @@ from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.linux.process_exit import is_ending, is_exiting
 from xtreemos.foundation.values.attempt_names import covers
 from xtreemos.xtreemfs import jobleases
-from xtreemos.xtreemfs.client.access import CHANGES
+from xtreemos.xtreemfs.client.fencing.fence import FENCED, FENCED_OPCODES, is_reading
 from xtreemos.xtreemfs.client.jobs.checkpoint_rollback import UndoRecorder
 from xtreemos.xtreemfs.client.jobs.lockholders import LockHolders
 from xtreemos.xtreemfs.client.jobs.roll import job_of
@@ -41,7 +41,6 @@ from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import is_session_over
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.fuse.replies import ROUTES
 from xtreemos.xtreemfs.fuse.slow import SlowRequest
 from xtreemos.xtreemfs.jobleases import DRAIN_S
 from xtreemos.xtreemfs.model import volume_of
@@ -57,8 +56,6 @@ VERDICT_S: Final = 30.0
 LONG_VERDICT_S: Final = 600.0
 """The same for programs outside jobs: a user who looks at a file should not cost a job its life."""
 REDIAL_S: Final = 12.0  # an MRC whose connection has not waited at the gate for so long is unreachable again
-_CHANGES: Final = CHANGES | {"open", "copy_file_range"}
-_OPCODES: Final = frozenset(op for op, (name, _encode) in ROUTES.items() if name in _CHANGES)
 
 
 class Gate:
@@ -79,7 +76,7 @@ class Gate:
         self._reachable: dict[str, tuple[float, float]] = {}
         """MRC -> since and until when connections to it have waited at the gate."""
         self._read_leases()
-        for name in _CHANGES:
+        for name in FENCED:
             setattr(operations, name, self._gated(getattr(operations, name)))
         self._client.stakes.report_lost_locks(self._stop_holder)
 
@@ -118,7 +115,7 @@ class Gate:
 
         A killed process may make one more call, if it has waited for a lock of the kernel.
         """
-        if isinstance(q, m.Open) and not q.flags & (os.O_ACCMODE | os.O_TRUNC):
+        if is_reading(q):
             return False
         if self._holders.has_lost(q.pid):
             raise FuseError(errno.EIO)
@@ -135,7 +132,7 @@ class Gate:
     def _stop_holder(self, key: int, path: str) -> None:
         """Fail the waiting changes of a job that has lost a lock, before the reopened session would carry them out."""
         self._holders.mark(key, path)
-        self._abort(lambda request: request.opcode in _OPCODES and self._holders.has_lost(request.pid))
+        self._abort(lambda request: request.opcode in FENCED_OPCODES and self._holders.has_lost(request.pid))
 
     async def _hold(self, q: m.Request, handler: Callable[[Any], Any]) -> Any:
         self._held[q.unique] = q.pid
@@ -157,7 +154,7 @@ class Gate:
 
     def _changes_of(self, jobs: set[str]) -> list[tuple[str, SlowRequest]]:
         calls = self._calls() if jobs else ()
-        return [(job, call) for call in calls if call.opcode in _OPCODES and (job := self._job_of(call.pid)) in jobs]
+        return [(job, call) for call in calls if call.opcode in FENCED_OPCODES and (job := self._job_of(call.pid)) in jobs]
 
     def _mrc_of(self, ino: int) -> str:
         record = self._client.directory.state.volume_by_id(volume_of(ino))
@@ -241,7 +238,7 @@ class Gate:
         job = call.params["job"]
 
         def is_its(request: SlowRequest) -> bool:
-            is_change = request.opcode in _OPCODES and covers(job, self._client.stakes.task_of(request.pid))
+            is_change = request.opcode in FENCED_OPCODES and covers(job, self._client.stakes.task_of(request.pid))
             return (is_change and self._is_killed(request.pid)) or request.pid in call.params["threads"]
 
         self._read_leases()

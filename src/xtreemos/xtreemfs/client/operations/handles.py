@@ -58,6 +58,8 @@ class FileHandle:
     """(kind, owner) of locks taken through it."""
     uid: int = 0
     """The local user who opened it."""
+    opener: int = 0
+    """The thread that opened it; 0 if that was before this mount process."""
     counts: bool = False
     """Among the openers and writers of its inode; not while its opener may not use it so, see `access`."""
 
@@ -65,6 +67,10 @@ class FileHandle:
     def direct(self) -> bool:
         """Whether its reads and writes come past the kernel's pages."""
         return self.append or bool(self.flags & os.O_DIRECT)
+
+    def note_opener(self, thread: int) -> None:
+        """Set `opener`."""
+        self.opener = thread
 
     def note_synced(self, errors: int) -> None:
         """A program that syncs has heard of so many failures."""

@@ -158,6 +158,8 @@ class Locks:
     async def lose_locks(self, fh: int, handle: FileHandle) -> None:
         """Give others what was locked by a file whose opener is shut out. If he comes back he hears that he has lost it (`check_locks`)."""
         book, ino = self.client.locks, handle.inode.ino
+        held = book.ending(ino, handle.lock_owners, fh)
+        await self.client.recall.losing([p.LockRow(ino, kind, owner, 0, END, True, 0) for kind, owner in held])
         owners = book.ending(ino, handle.lock_owners, fh)
         if not owners:
             return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.attributes import Attrs, Xattrs
 from xtreemos.xtreemfs.client.operations.files import Files, Opening
@@ -11,8 +13,9 @@ from xtreemos.xtreemfs.client.operations.locks import Locks
 from xtreemos.xtreemfs.client.operations.moves import Moves
 from xtreemos.xtreemfs.client.operations.names import Names, Renames
 from xtreemos.xtreemfs.client.operations.ranges import Copies, Holes
+from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.driver import Session as Kernel
-from xtreemos.xtreemfs.fuse.handlers import Handlers
+from xtreemos.xtreemfs.fuse.handlers import Answer, Handlers
 
 
 class Operations(Handlers):
@@ -20,6 +23,7 @@ class Operations(Handlers):
 
     def __init__(self, client: Client) -> None:
         self.client = client
+        self._ioctls: dict[int, Callable[[m.Ioctl], Answer[m.IoctlReply]]] = {}
         self.handles = handles = Handles(client)
         leases, moves, folders = Leases(handles), Moves(handles), Folders(handles)
         names = Names(handles, moves, folders)
@@ -33,6 +37,13 @@ class Operations(Handlers):
         for group in groups:
             for name, handler in group.handlers().items():
                 setattr(self, name, handler)
+
+    def offer_ioctl(self, command: int, handler: Callable[[m.Ioctl], Answer[m.IoctlReply]]) -> None:
+        """Answer an ioctl on all files and folders."""
+        self._ioctls[command] = handler
+
+    def ioctl(self, request: m.Ioctl) -> Answer[m.IoctlReply]:
+        return self._ioctls.get(request.cmd, super().ioctl)(request)
 
     def init(self, session: Kernel) -> None:
         self.client.connect(session)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Literal
 
 from xtreemos.xtreemfs.client.ledger import Ledger
@@ -47,6 +47,19 @@ class LockBook:
     def is_lost(self, ino: int, owners: set[tuple[Kind, int]]) -> bool:
         """Whether one of these owners has lost a lock on a file."""
         return bool(self._lost) and any((ino, kind, owner) in self._lost for kind, owner in owners)
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether any open file has lost a lock."""
+        return bool(self._lost)
+
+    def lost_handles(self) -> set[int]:
+        """Return the open files that have lost a lock."""
+        return set(self._lost.values())
+
+    def handles_of(self, rows: Iterable[LockRow]) -> set[int]:
+        """Return the open files through which these locks are held."""
+        return {fh for row in rows if (fh := self._through.get((row.ino, row.kind, row.owner))) is not None}
 
     def forgive(self, ino: int, owners: set[tuple[Kind, int]], fh: int | None = None) -> None:
         """These owners have closed the file; `fh`: an open file has ended, and others may have lost what they had by another one."""

@@ -10,7 +10,7 @@ import contextlib
 import errno
 import logging
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.clocks import boot_clock_s as now_s
@@ -39,6 +39,11 @@ class Recall:
         self._parking = Parking(core, self._give_up)
         self._follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
         self._give_way: Callable[[Inode], None] = lambda _inode: None
+        self._stop_holders: Callable[[Collection[int]], Awaitable[None]] | None = None
+
+    def on_losing_locks(self, stop_holders: Callable[[Collection[int]], Awaitable[None]]) -> None:
+        """Name the function that gets the open files whose locks are lost (see `fencing.fence`)."""
+        self._stop_holders = stop_holders
 
     def on_wanted(self, give_way: Callable[[Inode], None]) -> None:
         """Name the function that hears of each inode that another node is about to change (see `operations.prefetch`)."""
@@ -283,6 +288,10 @@ class Recall:
         else:
             self.fail_dirty(ino)
         self.disown(ino)
+
+    async def losing(self, locks: Sequence[messages.LockRow]) -> None:
+        if self._stop_holders is not None and (handles := self._core.locks.handles_of(locks)):
+            await self._stop_holders(handles)
 
     def lost(self, session: Session, inos: Sequence[int], locks: Sequence[messages.LockRow]) -> None:
         if inos:

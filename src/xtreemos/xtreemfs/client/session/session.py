@@ -203,6 +203,9 @@ class Caches(Protocol):
     def park(self, session: Session, ino: int) -> bool:
         """Keep the unsent changes of an evicted inode for a replay; tell whether it has any. `Session.unpark` follows."""
 
+    async def losing(self, locks: Sequence[messages.LockRow]) -> None:
+        """These locks were given to others. Return when their holders can change nothing; `lost` follows."""
+
     def lost(self, session: Session, inos: Sequence[int], locks: Sequence[messages.LockRow]) -> None:
         """The session stands again, but these inodes and locks were given to others meanwhile."""
 
@@ -830,6 +833,8 @@ class Session:
         try:
             welcome = self.link.checked(await receive_welcome(call))
             token = await renewed(peer, self.client, self.clock, self.link)
+            if welcome.lost_locks:
+                await self._caches.losing(welcome.lost_locks)
         except RemoteError as error:
             call.close()
             if is_session_over(error):

@@ -328,6 +328,7 @@ class Opening:
             rights |= core.held(call.peer, client, cred, found)
             resumed = alone and (bool(m.resumes) or self._interrupted.get(m.ino) == client)
             give = self.give(client, allowed[m.ino], alone=alone)
+            abandoned = alone and core.evictions.abandoned.grant(m.ino, found.mtime_ns, resumes=bool(m.resumes))
             if m.truncate:
                 command = do.SetAttr(cred, m.ino, time.time_ns(), size=0, held=True)
                 found = core.execute(command, volume_of(m.ino))
@@ -337,7 +338,8 @@ class Opening:
 
             def finish(given: tuple[Given, ...]) -> p.Grant:
                 if found.is_file:
-                    return msgspec.structs.replace(core.open_grant(client, node, found, given[0], layout, rights), resumed=resumed)
+                    grant = core.open_grant(client, node, found, given[0], layout, rights)
+                    return msgspec.structs.replace(grant, resumed=resumed, abandoned=abandoned)
                 return core.grant(found, given[0], link=core.state.cold(m.ino).link)
 
             brief = alone and core.executed.is_elsewhere(
