@@ -102,7 +102,7 @@ class Modules(build_py):
         super().run()
         if compiles() and not self.editable_mode:
             earlier = [f"earlier/{source.stem}" for source in SOURCES.glob("earlier/*.c")]
-            for name in ("init", "part", "sshfront", "tether", "xsave", *earlier, *(["pager"] if has_xxhash() else [])):
+            for name in ("init", "part", "sshfront", "sync", "tether", "xsave", *earlier, *(["pager"] if has_xxhash() else [])):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session", "packet"):

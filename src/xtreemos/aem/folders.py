@@ -18,6 +18,8 @@ IDS_FACT: Final = "folder_ids"
 """The results of `identity` for these paths. A shared folder also has the identity that it had before it was shared."""
 FOLDERS_MAX: Final = 16  # of one job
 PATH_CHARS_MAX: Final = 200
+OVERRIDES: Final = "/run/xos/app/overrides"
+"""The folder of the programs that replace the system's in jobs: `sync` (`native/sync.c`)."""
 SEARCH_PATHS: Final = ("PATH", "LD_LIBRARY_PATH", "MODULEPATH")
 _ONLY_MODULE_FILES: Final = ("/etc", "/usr", "/home", "/xos")
 _PERSONAL: Final = ("/home", "/root", "/run", "/tmp")  # noqa: S108
@@ -106,6 +108,13 @@ def paths_used(cwd: str | None, argv: Sequence[str], env: Mapping[str, str], fil
 def without_modules(env: Mapping[str, str]) -> dict[str, str]:
     """Return an environment in which no module counts as loaded, so that `module load` has an effect."""
     return {name: value for name, value in env.items() if not _MODULE_STATE.fullmatch(name)}
+
+
+def with_overrides(search_path: str) -> str:
+    """Return a job's PATH with OVERRIDES before the system's programs."""
+    entries = [entry for entry in search_path.split(":") if entry != OVERRIDES]
+    entries.insert(next((at for at, entry in enumerate(entries) if entry in ("/usr/bin", "/bin")), len(entries)), OVERRIDES)
+    return ":".join(entries)
 
 
 def kept_entries(search_path: str, is_kept: Callable[[str], bool]) -> list[str]:

@@ -55,6 +55,7 @@ echo "module: ignored: $* (node $XOS_NODE has neither Environment Modules nor Lm
 _BASH_ENV: Final = f"""\
 case :$PATH: in *:"${{XOS_BATCH_PATH-}}":*) ;; *) PATH=${{XOS_BATCH_PATH:+$XOS_BATCH_PATH:}}$PATH ;; esac
 case :$PATH: in *:"${{XOS_BATCH_QSUB-}}":*) ;; *) PATH=${{XOS_BATCH_QSUB:+$XOS_BATCH_QSUB:}}$PATH ;; esac
+case :$PATH: in *:/run/xos/app/overrides:*) ;; *) PATH=/run/xos/app/overrides:$PATH ;; esac
 case :$PATH: in *:/run/xos/app/parts:*) ;; *) PATH=${{XOS_RSH:+/run/xos/app/parts:}}$PATH ;; esac
 declare -F module >/dev/null || module() {{
   local - init; set +eu

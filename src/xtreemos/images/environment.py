@@ -59,6 +59,7 @@ def command(argv: Sequence[str], config: Config, *, fixed: Collection[str], xos_
         "|".join(["''", "[0-9]*", "*[!A-Za-z0-9_]*", "XOS_*", "PATH", *names]),
         f"{_SIF_SCRIPTS}/10-docker2singularity.sh",
     )
+    overrides = f"{xos_folder.rpartition('/')[0]}/overrides"  # `aem.folders.OVERRIDES`
     lines = [
         *(f'xos_kept_{name}="${name}"' for name in names),
         f"[ ! -f {of_docker} ] || while IFS='= ' read -r xos_word xos_name xos_value || [ -n \"$xos_word\" ]; do",
@@ -66,6 +67,7 @@ def command(argv: Sequence[str], config: Config, *, fixed: Collection[str], xos_
         f'xos_read() {{ for xos_file in {_SIF_SCRIPTS}/*.sh; do [ ! -f "$xos_file" ] || . "$xos_file"; done; }}',
         "xos_read </dev/null >&2",
         f'case ":$PATH:" in *:{xos_folder}:*) ;; *) PATH="$PATH:{xos_folder}" ;; esac',
+        f'case ":$PATH:" in *:{overrides}:*) ;; *) PATH="{overrides}:$PATH" ;; esac',
         *(f'{name}="$xos_kept_{name}"' for name in names),
         *(
             f'[ ! -d {folder} ] || case "${name}:" in {folder}:*) ;; *) export {name}="{folder}${{{name}:+:${name}}}" ;; esac'

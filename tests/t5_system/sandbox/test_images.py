@@ -104,6 +104,7 @@ def test_a_node_starts_nothing_before_its_first_job_with_an_image(tools):
         assert "xos-images" not in tools.out("cat /proc/mounts", user=None)
     assert tools.out("xos run --node n1 --image tools") == "one by default\n"
     assert tools.pid("n1", "images.demo")
+    assert tools.out("xos run --node n1 --image tools sh -c 'sync && command -v sync'") == "/run/xos/app/overrides/sync\n"
 
 
 def test_an_array_and_concurrent_imports_ask_the_registry_once(grid):

@@ -11,6 +11,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from xtreemos.aem.definition import legacy
+from xtreemos.aem.folders import with_overrides
 from xtreemos.foundation.jobd import sandbox
 from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec, SystemTree
 from xtreemos.foundation.network.resolver import choose_resolver
@@ -65,6 +66,8 @@ def in_image(
     ours = {name: str(folder / name) for name in accounts} | {"hosts": "/etc/hosts", "resolv.conf": choose_resolver()}
     etc = (Bind(os.path.realpath(path), f"/etc/{name}", writable=False) for name, path in ours.items() if os.path.isfile(path))
     env = environment(dict(plain.env), opened.config, fixed=fixed, xos_folder=XOS_FOLDER)
+    if "PATH" in env and "PATH" not in fixed:
+        env["PATH"] = with_overrides(env["PATH"])
     argv = command(plain.argv, opened.config, fixed=fixed, xos_folder=XOS_FOLDER)
     if not opened.config.has_sh:
         argv = legacy.without_shell(argv, sandbox.INNER_INIT)

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from xtreemos.aem.folders import OVERRIDES
 from xtreemos.errors import PermissionRefused, RemoteError
 from xtreemos.fabric.link import Credentials
 from xtreemos.foundation import batchfiles
@@ -82,6 +83,8 @@ def furnish(paths: NodePaths, vo: str) -> Path:
     if prefix := native("c"):  # the C libraries, where their pkg-config files send a program that does not see the installation
         for file in filter(Path.is_file, prefix.rglob("*")):
             batchfiles.write(folder / "xtreemos/native/c" / file.relative_to(prefix), file.read_bytes(), 0o755)
+    if program := native("sync"):
+        batchfiles.write(folder / Path(OVERRIDES).relative_to(INNER_FOLDER) / "sync", program.read_bytes(), 0o755)
     (folder / PART_SSH).parent.mkdir(exist_ok=True)
     if not (folder / PART_SSH).is_symlink():
         (folder / PART_SSH).symlink_to("../../part")

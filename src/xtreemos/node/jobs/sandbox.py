@@ -43,13 +43,14 @@ _TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # the job's own, empty, where n
 _MADE = ("/proc", "/sys", "/dev", "/run")
 """Made for each job: what is in them is not known before."""
 INNER_INPUT = "/run/xos/input"
-JOB_PATH = f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin"
+JOB_PATH = folders.with_overrides(f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin")
 
 
 @functools.lru_cache(maxsize=16)
 def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = ()) -> str:
     """Return PATH for a program: the caller's folders that are the same on every node or lie in `shown`, then the node's own."""
-    return ":".join([*folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown)), JOB_PATH])
+    kept = folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown))
+    return folders.with_overrides(":".join([*kept, JOB_PATH]))
 
 
 def missing_for_modules(spec: JobSpec, of_owner: Sequence[str]) -> str:

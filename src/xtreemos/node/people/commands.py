@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.aem import cluster_login, interactive
+from xtreemos.aem.folders import OVERRIDES
 from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec, probe_system
 from xtreemos.foundation.tools import modules
 from xtreemos.node.jobs.app_folder import INNER_FOLDER
@@ -28,7 +29,7 @@ class SessionCommands(JobHook):
         start.mount(*_installation())
         if cluster_login.SEED in start.spec.env and PROFILE.exists():
             copy = start.make_folder() / "profile"
-            copy.write_bytes(PROFILE.read_bytes() + f'\nPATH="{BATCH}:$PATH:{INNER_FOLDER}/bin"\n'.encode())
+            copy.write_bytes(PROFILE.read_bytes() + f'\nPATH="{BATCH}:{OVERRIDES}:$PATH:{INNER_FOLDER}/bin"\n'.encode())
             copy.chmod(0o644)
             start.forbid_spare()
             start.mount(Bind(str(copy), str(PROFILE), writable=False))

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from xtreemos.aem.definition import legacy
-from xtreemos.aem.folders import is_in
+from xtreemos.aem.folders import OVERRIDES, is_in
 from xtreemos.aem.jobspec import JobSpec, from_wire, is_everywhere
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -99,7 +99,7 @@ class Programs(JobHook, Component):
         env = self._jobs.sandboxes.environment(spec, home, of_owner)
         ours = folder_of(self._jobs.paths, spec.vo) / "bin"
         names = [name for name in names if "/" in name or not os.path.lexists(ours / name)]
-        env["PATH"] = ":".join(folder for folder in env["PATH"].split(":") if folder != _OUR_FOLDER)
+        env["PATH"] = ":".join(folder for folder in env["PATH"].split(":") if folder not in (_OUR_FOLDER, OVERRIDES))
         judge = Judge(
             self._view(spec, home, mounted),
             sandbox.MACHINE,

@@ -33,6 +33,7 @@ class Opened:
     __slots__ = (
         "appended",
         "handles",
+        "has_other_writers",
         "leased_for",
         "mappers",
         "openers",
@@ -50,6 +51,8 @@ class Opened:
         """Rows of (handle, whether it writes, local uid that opened it)."""
         self.writer: int | None = None
         """The local uid that opened it for writing last. What it has left unsynced is still its business when the file is closed."""
+        self.has_other_writers = False
+        """Whether another user than `writer` has opened it for writing, too."""
         self.syncer: int | None = None
         """The local uid for which it was last synced without being opened. A sync may have to strike out a replica."""
         self.appended = False
@@ -77,6 +80,7 @@ class Opened:
         if uid is not None:
             self.openers += ((fh, writes, uid),)
             if writes:
+                self.has_other_writers |= self.writer not in (None, uid)
                 self.writer = uid
         self.writers += change * writes
         self.storers += change * stores
@@ -86,6 +90,10 @@ class Opened:
         """Return on whose behalf the MRC may be asked, as `openers`. For what the mount does by itself that is the last writer, too: root is nobody in the VO."""
         last = self.syncer if self.writer is None else self.writer
         return self.openers if by_program or last is None else ((0, True, last), *self.openers)
+
+    def may_be_written_by(self, uid: int) -> bool:
+        """Tell whether a user may have written the file through this mount."""
+        return self.has_other_writers or self.writer in (None, uid)
 
     def note_sync(self, uid: int) -> None:
         """A rename or a checkpoint of this user syncs the file."""

@@ -57,16 +57,26 @@ class ResultSync:
         the file by themselves. `with_earlier` includes the changes from before the job's start, which are those of its rollback.
         """
         unsynced = self._unsynced
-        while inos := list(unsynced.inherited(self._job)):
-            with unsynced.syncing(inos):
-                await side_by_side(self._adopt, inos, AT_ONCE_MAX)
-            if unsynced.inherited(self._job):
-                await asyncio.sleep(AGAIN_S)
+        await self.adopt_inherited()
         changes = unsynced.of(self._job, 0.0 if with_earlier else self._since_at)
         while changes and self._client.stakes.loss_of(self._job, self._since_at) is None:
             if failed := await self._sync_all(changes):
                 await asyncio.sleep(AGAIN_S)
             changes = [change for change in failed if unsynced.has(change.job, change.ino)]
+
+    async def adopt_inherited(self) -> None:
+        """Return when the files that the job changed under an earlier mount process count as unsynced files of this one."""
+        unsynced = self._unsynced
+        while inos := list(unsynced.inherited(self._job)):
+            with unsynced.syncing(inos):
+                await side_by_side(self._adopt, inos, AT_ONCE_MAX)
+            if unsynced.inherited(self._job):
+                await asyncio.sleep(AGAIN_S)
+
+    async def sync_files(self, inos: list[int]) -> list[int]:
+        """Sync files once, whoever has changed them; return those for which that has failed."""
+        are_done = await side_by_side(lambda ino: self._is_done(ino, self._sync(ino)), inos, AT_ONCE_MAX)
+        return [ino for ino, is_done in zip(inos, are_done, strict=True) if not is_done]
 
     async def _sync_all(self, changes: list[Change]) -> list[Change]:
         """Return the changes whose sync has failed."""
@@ -88,7 +98,8 @@ class ResultSync:
         if inode is None or not inode.attr.nlink:  # the mount forgets no inode that has unsynced changes
             return
         if inode.data is not None and (inode.data.is_unsynced or inode.unborn is not None):
-            inode.opened.note_sync(self._uid)
+            if self._uid:  # root is nobody in the VO
+                inode.opened.note_sync(self._uid)
             if inode.unborn is not None:
                 inode.unborn.prepare_sync(ino)
             await sync_bytes(inode, inode.data)

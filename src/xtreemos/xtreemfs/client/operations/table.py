@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.attributes import Attrs, Xattrs
 from xtreemos.xtreemfs.client.operations.files import Files, Opening
 from xtreemos.xtreemfs.client.operations.folders import Folders
-from xtreemos.xtreemfs.client.operations.handles import Handles, Leases
+from xtreemos.xtreemfs.client.operations.handles import Handler, Handles, Leases
 from xtreemos.xtreemfs.client.operations.locks import Locks
 from xtreemos.xtreemfs.client.operations.moves import Moves
 from xtreemos.xtreemfs.client.operations.names import Names, Renames
@@ -35,8 +35,12 @@ class Operations(Handlers):
             Copies(handles, leases, files), attributes, Xattrs(handles, attributes), self.locks,
         )  # fmt: skip
         for group in groups:
-            for name, handler in group.handlers().items():
-                setattr(self, name, handler)
+            self.add(group.handlers())
+
+    def add(self, handlers: Mapping[str, Handler]) -> None:
+        """Answer these operations."""
+        for name, handler in handlers.items():
+            setattr(self, name, handler)
 
     def offer_ioctl(self, command: int, handler: Callable[[m.Ioctl], Answer[m.IoctlReply]]) -> None:
         """Answer an ioctl on all files and folders."""

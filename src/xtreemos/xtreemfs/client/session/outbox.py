@@ -455,6 +455,8 @@ class Outbox:
             self._doubt(ino, is_missed=ino in missed)
         for made in lost:
             change = made.what.change
+            if made.what.bar is not Bar.SUPERSEDED:
+                self.losses.blame(made.what.request.uid)
             self._lost(made.what.job, made.under[0], b"" if isinstance(change, pa.SetAttr) else change.name)
             for ino, epoch in made.what.leases:
                 self._feed(h.Stale(ino, epoch))

@@ -9,6 +9,7 @@ from typing import Final
 
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.definition.model import JobDefinition
+from xtreemos.aem.folders import with_overrides
 from xtreemos.foundation.util.argument_encoding import bytes_of, readable, text_of
 from xtreemos.images.model import LOCAL_PATHS
 
@@ -31,7 +32,7 @@ def relocated(chosen: JobDefinition, hello: Hello, root: str, copy: str, *, is_m
     """Return the options and the caller of a job that runs in `copy`. `is_mine`: it has this machine's software."""
     local = hello.environment
     wanted = (*(_OF_SOFTWARE if is_mine else ()), *chosen.env)
-    values = local | ({"PATH": f"{local['PATH']}:{_XOS_FOLDER}"} if is_mine and "PATH" in local else {})
+    values = local | ({"PATH": with_overrides(f"{local['PATH']}:{_XOS_FOLDER}")} if is_mine and "PATH" in local else {})
     rows = [row if "=" in row else f"{row}={values[row]}" for row in wanted if "=" in row or row in values]
     needed = {*(("DISPLAY", "XAUTHORITY", "HOME") if chosen.display else ()), *(("XOS_SMTP",) if chosen.notify else ())}
     env = tuple(bytes_of(f"{name}={value}") for name, value in local.items() if _CARRIED.fullmatch(name) or name in needed)
