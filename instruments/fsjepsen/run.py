@@ -15,6 +15,7 @@ import os
 import random
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -214,6 +215,9 @@ class Run:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
+        if self.plan.workload == "wal":
+            with contextlib.closing(sqlite3.connect(own / "db")) as db:
+                db.executescript("pragma journal_mode=wal; create table t(number integer primary key, worker, pad)")
         self.logs.mkdir()
         for mounted in self.grid.mounts if "replace-mount" in self.plan.faults else ():
             if mounted.keeper is None:
@@ -371,6 +375,8 @@ class Run:
                 return check.check_elections(logs, os.listdir(folder / "elect"))
             case "locked":
                 return check.check_locks(logs, int.from_bytes((folder / "counter").read_bytes(), "big"), late=late)
+            case "wal":
+                return check_database(logs, folder / "db")
             case "files":
                 return check_files(logs, folder / "files")
             case other:
@@ -389,6 +395,21 @@ def check_files(logs: Sequence[check.Log], folder: Path) -> str:
             return f"{name} must be one of {may}, is {'not there' if data is None else f'{len(data)} bytes {data[:32]!r}'}"
     strange = there - set(expected)
     return f"nobody made {sorted(strange)[:5]}" if strange else ""
+
+
+def check_database(logs: Sequence[check.Log], path: Path) -> str:
+    """Compare a database with what `Wal` workers were promised; "": it is sound, and has every commit."""
+    try:
+        with contextlib.closing(sqlite3.connect(path, timeout=END_S)) as db:
+            verdict = db.execute("pragma integrity_check").fetchone()[0]
+            rows = dict(db.execute("select number, worker from t"))
+    except sqlite3.Error as error:
+        return f"the database cannot be read: {error}"
+    commits = Counter((event.result, event.worker) for event in check.events_of(logs) if event.is_done)
+    lost = sorted(commit for commit, count in commits.items() if count > 1 or rows.get(commit[0]) != commit[1])
+    if verdict != "ok":
+        return f"the database is damaged: {verdict[:200]}"
+    return f"{len(lost)} commits are lost: {lost[:5]}" if lost else ""
 
 
 def power_cuts(faults: Counter[str]) -> int:
@@ -494,7 +515,7 @@ FAULTS: dict[str, tuple[str, ...]] = {
 def main(argv: list[str] | None = None) -> int:
     """Run some by hand. Exit code 1: something is wrong."""
     parser = argparse.ArgumentParser(prog="instruments.fsjepsen")
-    parser.add_argument("workloads", nargs="+", help="register mapped register+mapped append names elect locked files")
+    parser.add_argument("workloads", nargs="+", help="register mapped register+mapped append names elect locked files wal")
     parser.add_argument("--faults", default="none", help=f"{' '.join(FAULTS)}, or kinds such as kill-mrc,freeze-mount")
     parser.add_argument("--seconds", type=float, default=10)
     parser.add_argument("--cuts", type=int, default=0, help="repeat the workloads until the power was cut so often")

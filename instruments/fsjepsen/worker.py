@@ -16,6 +16,8 @@ import json
 import mmap
 import os
 import random
+import signal
+import sqlite3
 import sys
 import threading
 import time
@@ -369,6 +371,43 @@ class Locked(Worker):
         return [value, got, time.monotonic()]
 
 
+class Wal(Worker):
+    """Counts rows in an SQLite database in WAL mode; the count before a commit is its result.
+
+    Each connection has a process of its own, because a fault may end the user of a mapping by SIGBUS.
+    """
+
+    def turn(self) -> None:
+        count = self.random.choice((1, 10, 200))
+        if child := os.fork():
+            status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+            if status not in (0, -signal.SIGBUS):
+                raise RuntimeError(f"the connection's process ended with {status}")
+            self._number += count
+            return
+        try:
+            with contextlib.closing(sqlite3.connect(f"{self.folder}/db", timeout=20, isolation_level=None)) as db:
+                db.executescript("pragma synchronous=full; pragma wal_autocheckpoint=20")
+                for _ in range(count):
+                    if time.monotonic() > self.end or not self.attempt(["commit"], lambda: self.commit(db)):
+                        break
+                    time.sleep(self.random.random() * 0.02)
+        except sqlite3.Error:
+            self.note("o", errno.EIO)
+            time.sleep(AGAIN_S)
+        os._exit(0)
+
+    def commit(self, db: sqlite3.Connection) -> int:
+        try:
+            db.execute("begin immediate")
+            count: int = db.execute("select count(*) from t").fetchone()[0]
+            db.execute("insert into t values(?, ?, randomblob(?))", (count, self.name, self.random.choice((100, 600, 30000))))
+            db.execute("commit")
+        except sqlite3.Error as error:
+            raise OSError(errno.EBUSY if "locked" in str(error) else errno.EIO, str(error)) from error
+        return count
+
+
 class Files(Worker):
     """Makes, overwrites, renames and removes files of its own; each step is synced before it counts."""
 
@@ -515,7 +554,7 @@ def content(tag: int, length: int) -> bytes:
 
 KINDS: dict[str, type[Worker]] = {
     "register": Register, "mapped": Mapped, "append": Append, "names": Names, "elect": Elect, "locked": Locked, "files": Files,
-    "soak": Soak, "length": Length, "replaced": Replaced, "tail": Tail, "quiet": Quiet,
+    "soak": Soak, "length": Length, "replaced": Replaced, "tail": Tail, "quiet": Quiet, "wal": Wal,
 }  # fmt: skip
 
 
