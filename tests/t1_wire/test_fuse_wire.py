@@ -231,6 +231,12 @@ def test_only_what_both_want_is_agreed():
     assert len(body) == 64
 
 
+@pytest.mark.parametrize(("offered", "wanted"), [(True, True), (True, False), (False, True)])
+def test_syncfs_is_asked_for_where_the_kernel_offers_it(offered, wanted):
+    _, body = replies.negotiate(init(minor=47, flags=InitFlag(offered << 44)), MountOptions(syncfs=wanted))
+    assert replies.INIT.unpack(body)[-3] == (offered and wanted) << 12
+
+
 def test_a_newer_kernel_is_answered_with_our_minor_and_an_older_one_with_its_own():
     assert replies.negotiate(init(minor=60), MountOptions())[0].minor == 45
     assert replies.negotiate(init(minor=31), MountOptions())[0].minor == 31

@@ -28,6 +28,7 @@ from xtreemos.xtreemfs.client.fencing.handle_program import GET_HANDLE
 from xtreemos.xtreemfs.client.fencing.sharers import Sharers
 from xtreemos.xtreemfs.client.ledger import job_key
 from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.client.session.session import LOSING_S
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import WRITE_CACHE
 from xtreemos.xtreemfs.fuse.errors import FuseError
@@ -40,7 +41,7 @@ log = logging.getLogger(__name__)
 FENCED: Final = CHANGES | {"open", "copy_file_range"}
 FENCED_OPCODES: Final = frozenset(op for op, (name, _encode) in ROUTES.items() if name in FENCED)
 LOOK_S: Final = 0.25
-SEARCH_S: Final = 10.0
+SEARCH_S: Final = LOSING_S / 2  # a loss takes two searches
 """A process that cannot be examined within this time counts as a holder."""
 BYSTANDERS_MAX: Final = 4096
 

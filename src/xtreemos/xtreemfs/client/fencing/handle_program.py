@@ -13,7 +13,7 @@ import sys
 
 GET_HANDLE = 0x8008_5801
 """_IOR('X', 1, uint64_t)"""
-_PIDFD_GETFD = 438  # since Linux 5.6, on all processors
+_PIDFD_OPEN, _PIDFD_GETFD = 434, 438  # since Linux 5.6, on all processors
 
 
 def _mount_of(fdinfo: str) -> str:
@@ -24,7 +24,7 @@ def _mount_of(fdinfo: str) -> str:
 def main(pid: int, fd: int, mount_id: str) -> int:
     """Return the exit code."""
     libc = ctypes.CDLL(None, use_errno=True)
-    duplicate = libc.syscall(_PIDFD_GETFD, os.pidfd_open(pid), fd, 0)
+    duplicate = libc.syscall(_PIDFD_GETFD, libc.syscall(_PIDFD_OPEN, pid, 0), fd, 0)
     if duplicate < 0:
         raise OSError(ctypes.get_errno(), "pidfd_getfd")
     # The process may have put a device under that number meanwhile, and root must not send a device an ioctl.

@@ -60,6 +60,8 @@ CHANGES_MAX = 8_192  # numbers from the oldest change under way on; the MRC refu
 NO_ROOM_S: Final = 1.0  # between tries of a job's change while the MRC's own disk is full
 BYE_S: Final = 3.0
 """For all of it: an MRC that hears nothing of us ends the session by itself, and fences what we may have written."""
+LOSING_S = 20.0
+"""The bound of `Caches.losing`."""
 
 
 class BlockRecord(bytes):
@@ -834,6 +836,7 @@ class Session:
             welcome = self.link.checked(await receive_welcome(call))
             token = await renewed(peer, self.client, self.clock, self.link)
             if welcome.lost_locks:
+                self.link.prolong_greeting(LOSING_S)
                 await self._caches.losing(welcome.lost_locks)
         except RemoteError as error:
             call.close()
