@@ -34,6 +34,7 @@ cp -al "%{tree}/." "%{buildroot}"
 /usr/share/man/man1/*
 /usr/share/zsh/site-functions/_xos
 %config(noreplace) /etc/needrestart/conf.d/xtreemos.conf
+%config(noreplace) /etc/profile.d/xtreemos-sync.sh
 
 # The scripts are those of the .deb, with dpkg's arguments. rpm's argument is the number of versions that remain installed.
 %pre

@@ -13,12 +13,13 @@ from kits.mount import PEOPLE, People, answer, with_mount
 from kits.mrc import FILE, run, until
 from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.xtreemfs.client.access import NodeGuard
+from xtreemos.xtreemfs.client.syncing import SYNC_MOUNT, Syncing
 from xtreemos.xtreemfs.directory import guest_vos
 from xtreemos.xtreemfs.directory.guest_vos import Neighbour
 from xtreemos.xtreemfs.directory.interface import State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import model as m
-from xtreemos.xtreemfs.fuse.constants import WRITE_CACHE
+from xtreemos.xtreemfs.fuse.constants import ROOT_ID, WRITE_CACHE
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Principal, Share, make_ino, volume_of
 from xtreemos.xtreemfs.protocol import messages
@@ -229,3 +230,21 @@ def test_a_file_that_a_guest_has_open_is_read_by_members_and_written_no_more_whe
         await with_mount(grid, look, people=Served())
 
     run(tmp_path, work)
+
+
+@pytest.mark.guard
+def test_a_guest_may_sync_through_the_folder_of_volumes_and_cannot_list_it(tmp_path):
+    async def look(ops, _root):
+        Syncing(ops)
+        NodeGuard(ops.client, ops.client.identities, ops)
+        top = 1, ROOT_ID, CAROL, CAROL, 0
+        with pytest.raises(FuseError):
+            ops.opendir(m.Open(*top, os.O_RDONLY, 0))
+        fh = ops.opendir(m.Open(*top, os.O_RDONLY | os.O_SYNC, 0)).fh
+        assert await ops.ioctl(m.Ioctl(*top, fh, 0, SYNC_MOUNT, 0, 0, b"")) == m.IoctlReply()
+        for listing in (ops.readdir, ops.readdirplus):
+            with pytest.raises(FuseError) as refusal:
+                listing(m.Read(*top, fh, 0, 4096, 0, 0, 0))
+            assert refusal.value.errno == errno.EACCES
+
+    run(tmp_path, lambda grid: with_mount(grid, look, people=Served()))

@@ -61,6 +61,7 @@ add_modules() {
 	mkdir -p "$home/lib/common/xtreemos"
 	mv "$modules/xtreemos/native" "$home/lib/common/xtreemos/"
 	ln -s ../../common/xtreemos/native "$modules/xtreemos/"
+	install -D -t "$home/overrides" "$home/lib/common/xtreemos/native/sync" # see packaging/profile.sh
 	ln -s ../../../lib{ssl,crypto}.so.3 "$home/lib/common/xtreemos/native/" # for the carriers
 }
 
@@ -109,6 +110,7 @@ add_system_files() {
 	install -Dm 644 -t "$root/usr/share/doc/xtreemos" README.md
 	install -m 644 LICENSE "$root/usr/share/doc/xtreemos/copyright"
 	install -Dm 644 packaging/needrestart.conf "$root/etc/needrestart/conf.d/xtreemos.conf"
+	install -Dm 644 packaging/profile.sh "$root/etc/profile.d/xtreemos-sync.sh"
 	chmod -R u+w,go=rX "$root"
 }
 
@@ -119,7 +121,7 @@ pack_deb() {
 	mv "$deb"/usr/share/zsh/{site-functions,vendor-completions} # Debian's zsh looks there
 	install -Dm 644 packaging/pam-config "$deb/usr/share/pam-configs/xtreemos"
 	install -Dm 755 -t "$deb/DEBIAN" packaging/{preinst,postinst,prerm,postrm}
-	echo /etc/needrestart/conf.d/xtreemos.conf >"$deb/DEBIAN/conffiles"
+	printf '%s\n' /etc/needrestart/conf.d/xtreemos.conf /etc/profile.d/xtreemos-sync.sh >"$deb/DEBIAN/conffiles"
 	sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@GLIBC@/$glibc/" packaging/control >"$deb/DEBIAN/control"
 	echo "Installed-Size: $(du -sk "$deb" | cut -f1)" >>"$deb/DEBIAN/control"
 	rm -f build/xtreemos_*_"$architecture".deb
