@@ -254,7 +254,7 @@ def test_who_gets_a_lock_that_a_program_of_its_node_has_lost_sees_nothing_of_wha
             os.fsync(file.fileno())
 
     def read_locked():
-        with (here.path / name).open("rb+") as file:
+        with (here.path / name).open("rb") as file:  # this process has lost a lock, and may open nothing for writing
             fcntl.flock(file, fcntl.LOCK_EX)
             return file.read(), time.monotonic()
 

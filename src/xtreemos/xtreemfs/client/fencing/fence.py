@@ -95,8 +95,10 @@ class Fence:
         return frozenset(fh for fh in handles if not self._client.ledger.locker(fh))
 
     def _needs_search(self, q: m.Request) -> bool:
-        if is_reading(q) or not q.pid or (isinstance(q, m.Write) and q.write_flags & WRITE_CACHE):
+        if is_reading(q) or not q.pid:
             return False
+        if isinstance(q, m.Write) and (q.write_flags & WRITE_CACHE or q.fh in self._client.locks.lost_handles()):
+            return False  # the handler judges these by their open files
         lost, uncertain = self._suspects(q)
         return bool(lost or uncertain) and not lost | uncertain <= self._bystanders.get((q.pid, start_ticks(q.pid)), frozenset())
 
