@@ -29,6 +29,7 @@ _REASONS = {
     reasons.REASON_JOBD: ("the node lost it", _NODE),
     reasons.REASON_UNSAVED: (reasons.REASON_UNSAVED, _NODE),
     reasons.REASON_SITE: (reasons.REASON_SITE, _ASKED),
+    reasons.REASON_UNKNOWN: (reasons.REASON_UNKNOWN, _ASKED),
     reasons.REASON_UNMAPPED: (reasons.REASON_UNMAPPED, _ASKED),
     CHAIN_ENDED: (CHAIN_ENDED, _ASKED),
     reasons.REASON_FENCED: ("it was killed, as its agent was out of reach", "the network's fault"),

@@ -86,6 +86,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "folder": ("machine.folder", "app", table.MACHINE),
     "account": ("machine.account", "app", table.MACHINE),
     "cluster": ("machine.cluster", "app", table.MACHINE),
+    "core": ("machine.core", "app", table.ADMINISTRATION),
     "site": ("site", "app", table.ADMINISTRATION),
     "lab": ("lab", "app", table.ADMINISTRATION),
     "completion": ("completion.command", "completion", table.HELP),

@@ -172,6 +172,11 @@ class NodePaths:
         """What restic remembers of the repositories that volumes are backed up to. It can be deleted."""
         return self.dir / "restic-cache"
 
+    @property
+    def restore_journal(self) -> Path:
+        """Exists while `xos core restore` replaces the node's state."""
+        return self.dir / "restore.json"
+
     def purge_mark(self, vo: str) -> Path:
         """Exists while the purge of a VO is unfinished: its data was found to be expendable."""
         return self.private / f"purge-{vo}"

@@ -79,8 +79,14 @@ from xtreemos.vo.records.grid_file import load_grid as load_grid_file
 DOWN_S = 30.0
 
 
+def _refuse_half_restored(paths: NodePaths) -> None:
+    if paths.restore_journal.exists():
+        raise UsageError("the restore of this node is unfinished", "repeat `xos core restore`")
+
+
 def found(paths: NodePaths, name: str, address: str, grid_name: str) -> None:
     """Make this machine the first core node of a new grid."""
+    _refuse_half_restored(paths)
     check_full_node(name)
     check_vo(grid_name)
     grid = found_grid(grid_name, int(time.time()))
@@ -130,6 +136,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
         refuse_newer,  # it knows the file system's stores; xosd, which has this module too, does without them
     )
 
+    _refuse_half_restored(paths)
     refuse_newer(paths)
     config = load_node(paths)
     if config.rootless is not None:
@@ -245,6 +252,7 @@ def guess_address() -> str:
 
 def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gives: Gives = _NOTHING) -> dict[str, Any]:
     """Make this machine a resource of the VO that a token names; starts the node if need be. Returns its status and `joined`."""
+    _refuse_half_restored(paths)
     token = parse_token(text)
     (check_node if token.member else check_full_node)(name)
     _refuse_link(token)

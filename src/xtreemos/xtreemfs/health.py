@@ -26,6 +26,11 @@ FILE_PROBLEMS: Final = {
     "stuck": ("no allowed machine with room for another replica", "add space, or allow more machines with `xos fs disks`"),
     "failing": ("a repair that keeps failing", "`xos fs health --paths` names the reason and the files"),
 }
+_WITH_ALL_UP: Final = {
+    "unreachable": "all storage nodes are up, so take the files that `xos fs health --paths` names from a backup with `xos fs recover`",
+    "short": "watch the repair with `xos fs osds`",
+}
+"""The remedies if no storage node can be started, as after one has lost its disk."""
 FREE_STATE_DISK: Final = "free space on that machine's state disk"
 _ADD_SPACE: Final = "remove files or snapshots, or add space with `xos up --storage` or `--disk` there"
 
@@ -112,7 +117,10 @@ def findings_in(silent: Iterable[str], files: FileCounts, disks: Iterable[Disk])
     for mrc in silent:
         text = f"the metadata server of {mrc} does not report: its files are not counted"
         yield Finding(text, "start that machine, or run `xos status` there", is_outage=True)
-    for name, (words, remedy) in FILE_PROBLEMS.items():
+    disks = tuple(disks)
+    remedies = _WITH_ALL_UP if all(disk.is_up and disk.state != "failing" for disk in disks) else {}
+    for name, (words, usual) in FILE_PROBLEMS.items():
+        remedy = remedies.get(name, usual)
         if count := getattr(files, name):
             yield Finding(f"{count:,} {'file has' if count == 1 else 'files have'} {words}", remedy, name == "unreachable")
     for disk in disks:

@@ -676,6 +676,8 @@ class Kill(msgspec.Struct, frozen=True, array_like=True):
     attempt: _Attempt
     signal: Annotated[int, msgspec.Meta(ge=1, le=64)] = SIGKILL
     tree: bool = False
+    is_unknown: bool = False
+    """The reason is that the manager has no record of the job. Releases up to 0.5 ignore this field."""
 
 
 class Extension(msgspec.Struct, frozen=True, array_like=True):

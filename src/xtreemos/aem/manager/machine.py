@@ -1189,7 +1189,7 @@ class Machine:
             row = job.row
             of_checkpoint = job.run_from, bool(row.preempted_on), job.is_last, row.anew, job.needs_checkpoint
             starts.append(Start(row.job, row.attempt, record, row.arrives, ends, restarts, *of_checkpoint, lost))
-        kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
+        kills = [Kill(job, attempt, signal, is_unknown=job not in self._jobs) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()
         extensions = list(self._amending.extensions(node, room, self._now_s))

@@ -20,6 +20,7 @@ from xtreemos.cli.common.fs_options import Json, Vo
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
 
 if TYPE_CHECKING:
+    from xtreemos.foundation.paths import NodePaths
     from xtreemos.node.backup.recovering import Recovered
     from xtreemos.node.backup.repository import Repository
     from xtreemos.node.backup.restic import Restic
@@ -55,7 +56,9 @@ Secrets = Annotated[
 def backup(
     to: Annotated[str, typer.Option("--to", metavar="REPOSITORY", help=f"{WHERE} It is made if it does not exist.")],
     volume: OneVolume = "",
-    everything: Annotated[bool, typer.Option("--all", help="All volumes, except those of checkpoints.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="All volumes, except those of checkpoints, and the only core node.")
+    ] = False,
     every: Annotated[
         Literal["night", "never"] | None,
         typer.Option(metavar="night|never", help="night: now, and from now on every night. never: end that, and back nothing up."),
@@ -89,6 +92,7 @@ def backup(
             if name:
                 saving.require_volume(mount, name)
             _prepare(engine, target.location, is_planned=target.location in planned)
+            has_failed = everything and not _back_up_core(paths, of_vo, target, limit_s)
             rows = _report(saving.Saving(mount, engine, limit_s).run(name), _saved_line, as_json=as_json)
         if every == "night":
             nightly = {"volume": name, "repository": target, "limit_s": limit_s, "keep": keep if any(keep) else None}
@@ -97,6 +101,8 @@ def backup(
             if target.folder:
                 text.note("only the core nodes that have this folder can do so")
         _exit(rows)
+        if has_failed:
+            sys.exit(EXIT_FAILURE)
 
     context.guarded(work)
 
@@ -235,6 +241,22 @@ def _prepare(engine: Restic, location: str, *, is_planned: bool) -> None:
         text.note(f"made a new repository at {location}")
         if engine.version() < restic.RAW_LINKS_SINCE:
             text.note("this restic changes the targets of symbolic links that are not UTF-8; version 0.16 or newer keeps them")
+
+
+def _back_up_core(paths: NodePaths, vo: str, target: Repository, limit_s: float) -> bool:
+    """Back this node up if it is the only core node. Return False after a failure, which must not stop the volumes' backups."""
+    from xtreemos.node.backup import core_saving
+
+    try:
+        made = core_saving.back_up(paths, vo, target, limit_s, is_named_by_root=True)
+    except XosError as error:
+        text.note(f"the core node: {error.line()}")
+        return False
+    if made:
+        text.note(f"backup {made} has this core node with its keys; keep the repository's location and secrets on another machine")
+        if target.folder and target.folder.stat().st_dev == paths.dir.stat().st_dev:
+            text.note("the repository is on the same disk as the node, and would be lost with it")
+    return True
 
 
 def _chosen(vo: str | None, volume: str, *, everything: bool) -> tuple[str, str]:

@@ -355,7 +355,7 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
     from xtreemos.vo.pki.authority_keys import has_grid_keys
 
     if is_node(paths):
-        _settle_address(paths, address)
+        settle_address(paths, address)
     else:
         start.found(paths, name or host_name(), address or own_address(), grid_name)
         hint = "" if founds_vo else "; make a VO next: xos vo create NAME --admin USER"
@@ -542,7 +542,7 @@ def join(
         gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage), overbook=overbook_factor(overbook), local_networks=local_networks_state(local_networks))
         given = given_address(address)
         if is_node(context.node_paths()):
-            _settle_address(context.node_paths(), given)
+            settle_address(context.node_paths(), given)
         status = start.join(context.node_paths(), text, name=chosen, address=given or own_address(), core=core, gives=gives)
         print(f"node {status['node']} {'is a core node of' if core and status['core'] else 'has joined'} VO {status['joined']}")
         _tell_local_networks(context.node_paths())
@@ -700,7 +700,7 @@ def given_address(text: str | None) -> str | None:
     return address
 
 
-def _settle_address(paths: NodePaths, given: str | None) -> None:
+def settle_address(paths: NodePaths, given: str | None) -> None:
     """Give a node the address that its owner wants, or the machine's new one if it has lost the old one."""
     from xtreemos.node.address import moving
 

@@ -8,6 +8,7 @@ REASON_FENCED = "killed, as its agent was out of reach"
 REASON_ORPHANED = "killed, as the job that started it has ended or is repeated"
 HUNG_UP = "hung up: its node waits only"  # followed by the time
 REASON_SITE = "its site was removed, or that site's only head was replaced"
+REASON_UNKNOWN = "killed, as the job manager has no record of it, for example after a restore from an older backup"
 REASON_UNSAVED = "a node was lost before the first checkpoint"  # of a parallel job
 REASON_UNMAPPED = "the node's owner ended your use of a local account"
 REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says

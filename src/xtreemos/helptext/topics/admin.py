@@ -42,6 +42,16 @@ _VO: Final = {
     "xos vo recover": Details(
         Place.CORE_ROOT | Place.HEAD_ROOT, {"Restore the VO's lost state from the last backup": "xos vo recover physics"}
     ),
+    "xos core": Details(None, {"Restore the only core node on a new machine": "xos core restore --from /mnt/vault"}),
+    "xos core backups": Details(Place.NODE_ROOT, {"List the backups of the core node": "xos core backups --from /mnt/vault"}),
+    "xos core restore": Details(
+        Place.NODE_ROOT,
+        {
+            "Restore the only core node on a wiped or new machine": "xos core restore --from sftp:backup@vault:/srv/physics",
+            "Check that the newest backup can be restored": "xos core restore --from /mnt/vault --trial",
+            "Replace the state of a damaged core node": "xos core restore --from /mnt/vault --replace",
+        },
+    ),
     "xos vo renew": Details(
         Place.CORE_ROOT,
         {"Renew a VO whose root key is on a USB stick": "xos vo renew physics --root-key - < /media/stick/physics-root.secret"},

@@ -13,7 +13,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.backup import access, pruning, saving
+from xtreemos.node.backup import access, core_saving, pruning, saving
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.backup.schedule import Order
 
@@ -25,16 +25,22 @@ def main() -> int:
     order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
     paths, plan = NodePaths(Path(sys.argv[1])), order.plan
     os.nice(NICE)
+    errors = []
+    try:
+        if not plan.volume:  # first, because the volumes can take all day
+            core_saving.back_up(paths, order.vo, plan.repository, plan.limit_s)
+    except XosError as error:
+        errors.append(f"the core node: {error.line()}")
     try:
         restic = Restic(plan.repository, paths.restic_cache)
         with access.opened(paths, order.vo) as mount:
             run = saving.Saving(mount, restic, plan.limit_s)
             failed = [row for row in run.run(plan.volume, since=order.since) if row.error]
     except XosError as error:
-        sys.stdout.write(error.line())
+        sys.stdout.write("; ".join([error.line(), *(one for one in errors if not one.endswith(error.line()))]))
         return 1
     more = f" (and {len(failed) - 1} more volumes)" if len(failed) > 1 else ""
-    errors = [f"volume {row.volume}{more}: {row.error}" for row in failed[:1]]
+    errors += [f"volume {row.volume}{more}: {row.error}" for row in failed[:1]]
     try:
         if plan.keep:  # also after a failure, whose cause may be a full repository
             pruning.prune(restic, order.vo, plan.volume, plan.keep)

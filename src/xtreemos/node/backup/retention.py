@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from xtreemos.node.backup import catalog
 from xtreemos.node.backup.catalog import Backup
@@ -17,6 +17,14 @@ from xtreemos.node.backup.restic import Snapshot
 LEFTOVER_S: Final = 7 * 86_400
 """Half a backup was left by an interrupted run if the volume has a backup that is so much newer."""
 _PERIODS: Final = ("%Y-%m-%d", "%G-%V", "%Y-%m")
+
+
+class _Dated(Protocol):
+    @property
+    def at(self) -> int: ...
+
+
+_Row = TypeVar("_Row", bound=_Dated)
 
 
 class Keep(NamedTuple):
@@ -36,11 +44,12 @@ def outdated(backups: Sequence[Backup], keep: Keep) -> list[Backup]:
     kept: set[Backup] = set()
     for lineage in {row.lineage for row in backups}:
         own = [row for row in backups if row.lineage == lineage]
-        kept |= _kept(own, keep) | _kept([row for row in own if row.complete], keep)
+        kept |= kept_of(own, keep) | kept_of([row for row in own if row.complete], keep)
     return [row for row in backups if row not in kept]
 
 
-def _kept(backups: Sequence[Backup], keep: Keep) -> set[Backup]:
+def kept_of(backups: Sequence[_Row], keep: Keep) -> set[_Row]:
+    """Return the backups that the rule keeps, of a series that is given the oldest first."""
     kept = set(backups[-1:])
     for count, period in zip(keep, _PERIODS, strict=True):
         newest = {time.strftime(period, time.localtime(row.at)): row for row in backups}

@@ -125,6 +125,12 @@ class Schedule:
             for name, plan in (await self._plans()).items()
         ]
 
+    async def forget_runs(self) -> None:
+        """Note that no run is under way. A restored registry shows the run that has made its backup. Unreachable."""
+        for name in await self._plans():
+            outcome = msgspec.structs.replace(await self._outcome(name), running_since=0, running_on="")
+            await self._bucket.put(f"{_OUTCOME}.{name}", msgspec.json.encode(outcome))
+
     async def _plans(self) -> dict[str, Plan]:
         entries = await self._bucket.entries(f"{_PLAN}.*")
         return {entry.key.rpartition(".")[2]: msgspec.json.decode(entry.value, type=Plan) for entry in entries}

@@ -23,7 +23,7 @@ from xtreemos.aem.scheduling.tenants import Absence
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import clocks
-from xtreemos.foundation.jobd.reasons import REASON_TIME
+from xtreemos.foundation.jobd.reasons import REASON_TIME, REASON_UNKNOWN
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
 from xtreemos.node.admission.reservations import Reservations
 from xtreemos.node.availability import Availability
@@ -104,6 +104,7 @@ class Launcher(JobHook, Component):
             may_offer=self._may_offer,
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
+            told_unknown=functools.partial(self._note_unknown, vo),
             save_s=self._save_s,
             stopped_at=functools.partial(stop_mark.read, jobs.paths),
             card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
@@ -190,6 +191,10 @@ class Launcher(JobHook, Component):
     def _may_offer(self) -> bool:
         is_known = [vo in self.by_vo and self.by_vo[vo].knows_demand for vo in self._node.config.vos]
         return self._absence.may_offer(is_known, clocks.boot_clock_s())
+
+    def _note_unknown(self, vo: str, job: str, attempt: int) -> None:
+        if (running := self._jobs.live.get(f"{job}.{attempt}")) and running.vo == vo:
+            running.must_end(REASON_UNKNOWN)
 
     def _frozen_s(self, job: str, attempt: int) -> float:
         running = self._jobs.live.get(f"{job}.{attempt}")

@@ -157,6 +157,8 @@ class Hooks:
     """See `ReportReply.held`."""
     stopped_at: Callable[[], float] = lambda: 0.0
     """When this node was last stopped together with its whole grid; 0: never."""
+    told_unknown: Callable[[str, int], None] = lambda _job, _attempt: None
+    """Is called before an attempt is killed because the manager has no record of its job."""
 
 
 @dataclass(slots=True, eq=False)
@@ -677,6 +679,8 @@ class NodeJobs:
         return await self._signal(kill)
 
     async def _signal(self, kill: Kill) -> bool:
+        if kill.is_unknown:
+            self._hooks.told_unknown(kill.job, kill.attempt)
         try:
             await self._hooks.signal(kill.job, kill.attempt, kill.signal, kill.tree)
         except XosError as error:

@@ -19,6 +19,7 @@ AREA_PROBLEMS: Final[dict[Area, str]] = {
     ),
     "backups": (
         "A volume, a core node's members and jobs, or a head's queue has had no backup for two days. "
+        "The only core node has had no backup in a repository for two days. "
         "A nightly backup has failed. The disk of a repository in a folder is 80% full."
     ),
     "stores": "A node's disk or audit log, the list of revoked keys, or a stream of topics or objects is filling up.",
@@ -52,12 +53,21 @@ class SiteState(msgspec.Struct, frozen=True, kw_only=True):
     backups: list[NightlyBackup] = []
 
 
+class CoreBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """The newest backup of the only core node in a repository. If none `exists`, the age is that of the node."""
+
+    exists: bool
+    age_s: Count
+
+
 class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     """The answer to `health.head`."""
 
     troubles: list[str] = []
     backup_age_s: Count | None = None
     """The age of this node's newest backup of its fabric, or without one the time since it became a core node or a head."""
+    core_backup: CoreBackup | None = None
+    """None unless the node is the only core node."""
     site: SiteState | None = None
     """None unless the node runs the job manager and can read the queue."""
 

@@ -26,7 +26,7 @@ from xtreemos.node.context import Node
 from xtreemos.node.core.service import CoreService
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.health import local, troubles, verdict
-from xtreemos.node.health.model import HeadReport, NightlyBackup, Report, SiteState
+from xtreemos.node.health.model import CoreBackup, HeadReport, NightlyBackup, Report, SiteState
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.sites import backups as site_backups
 from xtreemos.node.vo import authority, backups
@@ -101,7 +101,7 @@ class Health(Component):
         return sorted(found)
 
     async def _of_head(self, call: ServerCall) -> Any:
-        """`health.head` of a node: `{troubles, backup_age_s, site}`, the state of this node and, if it runs the job manager, of its site's nodes and queue."""
+        """`health.head` of a node: `{troubles, backup_age_s, core_backup, site}`, the state of this node and, if it runs the job manager, of its site's nodes and queue."""
         return msgspec.to_builtins(await self._own_report(self._node.vos[call.caller.vo]))
 
     async def _own_report(self, runtime: VoRuntime) -> HeadReport:
@@ -116,7 +116,17 @@ class Health(Component):
         except (XosError, TimeoutError) as error:
             log.debug("VO %s: the job manager's state cannot be read: %r", runtime.vo, error)
             site = None
-        return HeadReport(troubles=self._troubles(runtime), backup_age_s=age_s, site=site)
+        return HeadReport(troubles=self._troubles(runtime), backup_age_s=age_s, core_backup=self._core_backup(runtime), site=site)
+
+    def _core_backup(self, runtime: VoRuntime) -> CoreBackup | None:
+        if runtime.secrets is None:
+            return None
+        from xtreemos.node.backup import core_record  # only core nodes load it
+
+        if not core_record.is_only_core(self._node.config):
+            return None
+        done_at = core_record.load(self._node.paths).done_at
+        return CoreBackup(exists=bool(done_at), age_s=max(0, int(time.time() - (done_at or self._node.config.created_at))))
 
     async def _of_vo(self, call: ServerCall) -> Any:
         """`health.vo` of a user: `{vo, node, areas, problems, figures}`, the report of `xos health`."""

@@ -118,7 +118,7 @@ class _Verdict:
             "queue": self._queue(),
             "files": self._files(),
             "certificates": self._certificates(),
-            "backups": f"members and jobs: {self._registry_backups()}; files: {self._file_backups()}",
+            "backups": f"members and jobs: {self._registry_backups()}; files: {self._file_backups()}{self._core_backup()}",
             "stores": self._stores(),
         }
 
@@ -278,6 +278,17 @@ class _Verdict:
         for node, age_s in ages.items():
             self._figure("core_backup_age_seconds", age_s, core=node)
         return f"{span(min(ages.values()))} without a backup" if ages else "unknown"
+
+    def _core_backup(self) -> str:
+        for node, report in self._facts.sites[CORE_SITE].reports.items():
+            if backup := report.core_backup:
+                self._figure("core_node_backup_age_seconds", backup.age_s, core=node)
+                if backup.age_s > BACKUP_LATE_S:
+                    lack = f"has had no backup for {span(backup.age_s)}" if backup.exists else "has no backup"
+                    remedy = f"run `xos fs backup --all --to REPOSITORY --every night` on {node}"
+                    self._add("backups", "warn", f"{node}, the only core node, {lack}", remedy)
+                return "; the only core node: " + (f"{span(backup.age_s)} without a backup" if backup.exists else "no backup")
+        return ""
 
     def _file_backups(self) -> str:
         report, core = self._facts.files, self._states.get(CORE_SITE)

@@ -1,0 +1,93 @@
+"""Turns a backup into a complete state folder, beside the node's own and without touching it. A trial restore is only this step."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.util import formats
+from xtreemos.node import kept
+from xtreemos.node.backup import core_catalog, core_copy
+from xtreemos.node.backup.core_catalog import CoreBackup, Manifest
+from xtreemos.node.backup.restic import Restic
+from xtreemos.node.restore import registry
+from xtreemos.xtreemfs.mrc.fsck import repair, rules
+from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.store.database import open_store
+
+NUMBERS_PER_S: Final = 1 << 12
+EPOCHS_PER_S: Final = 1 << 20
+"""The counters also leap by the backup's age, so that a second restore of one backup passes the numbers of the first."""
+
+
+class BackupDamaged(XosError):
+    """A backup of a core node lacks files, or has damaged ones. Nothing on this machine was changed; take an earlier backup."""
+
+    fault = "environment"
+    code = "core-backup-damaged"
+
+
+class Prepared(msgspec.Struct, frozen=True):
+    """What a backup has turned out to contain."""
+
+    backup: CoreBackup
+    vos: list[registry.RestoredVo]
+
+
+def remove(work: Path) -> None:
+    """Delete a work folder, if there is one."""
+    with contextlib.suppress(FileNotFoundError):
+        shutil.rmtree(work)
+
+
+def state_in(work: Path) -> NodePaths:
+    """Return the state folder within a work folder."""
+    return NodePaths(work / "restored" / core_catalog.TOP)
+
+
+def prepare(restic: Restic, backup: CoreBackup, work: Path) -> Prepared:
+    """Make the private folder `work` anew, and fill `state_in(work)`. BackupDamaged, NewerFormat, ResticFailed, StoreBroken."""
+    remove(work)
+    work.mkdir(mode=0o700)
+    state = state_in(work)
+    folder_fd = os.open(work, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        flaws = restic.restore(backup.id, folder_fd, state.dir.parent.name)
+    finally:
+        os.close(folder_fd)
+    manifest = _verified(state, backup, flaws)
+    kept.refuse_newer(state)
+    age_s = max(0, int(time.time()) - manifest.at)
+    for folder in filter(core_copy.is_metadata_store, [path.parent for path in state.private.glob("fs/**/db")]):
+        skip_identifiers(folder, age_s)
+    return Prepared(backup, asyncio.run(registry.restore(state, manifest.days, backup.id)))
+
+
+def _verified(state: NodePaths, backup: CoreBackup, flaws: list[str]) -> Manifest:
+    path = state.dir / core_catalog.MANIFEST
+    if not flaws and path.is_file():
+        manifest = formats.from_json(path, path.read_bytes(), Manifest)
+        found = core_copy.checksums(state.dir)
+        flaws = [f"{name} is missing or differs" for name, digest in manifest.files.items() if found.get(name) != digest]
+        if not flaws:
+            return manifest
+    flaw = flaws[0] if flaws else "it has no manifest"
+    raise BackupDamaged(f"backup {backup.id} is damaged: {flaw}", "take an earlier one of `xos core backups`, with --backup ID")
+
+
+def skip_identifiers(folder: Path, age_s: int) -> None:
+    """Make a metadata server skip the inode numbers and epochs that it may have given since its backup, and doubt its clients' caches."""
+    with contextlib.closing(open_store(folder)) as store:
+        rules.doubt_sessions(store.kv)
+        repair.count_on(store.kv, repair.given_numbers(store.kv), repair.NUMBERS_LEAP + NUMBERS_PER_S * age_s)
+        epoch = schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8))
+        store.kv.put(schema.EPOCH, schema.pack64(epoch + repair.EPOCHS_LEAP + EPOCHS_PER_S * age_s))

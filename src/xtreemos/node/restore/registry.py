@@ -1,0 +1,118 @@
+"""Loads the streams of a backup into a new store of NATS, and ends the logins that they contain.
+
+A server of its own does that, on a free port of the loopback interface. So no node or member ever sees a registry that is half restored,
+or one in which a login that was revoked after the backup is valid again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import socket
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.fabric import natsserver
+from xtreemos.fabric.errors import ServerFailed
+from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation import tools
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node import daemons
+from xtreemos.node.config import NodeConfig, load_node
+from xtreemos.node.core.certificate import renew_server_certificate
+from xtreemos.node.supervisor.last_words import last_error
+from xtreemos.node.vo import backups
+from xtreemos.node.vo.runtime import VoRuntime, connect_system
+from xtreemos.vo.audit.audit_log import AuditRecord
+from xtreemos.vo.cda.core.sessions import Sessions
+from xtreemos.vo.pki.authority_keys import load_grid
+from xtreemos.vo.records import grid_file
+
+START_S: Final = 60.0
+STOP_S: Final = 60.0
+WHO: Final = "root"
+_LOOPBACK: Final = "127.0.0.1"
+
+
+class RestoredVo(msgspec.Struct, frozen=True, kw_only=True):
+    """The counts of a restored registry."""
+
+    vo: str
+    members: int
+    nodes: int
+    logins_ended: int
+    has_root_key: bool
+    """Whether the VO's root key was still on the node."""
+
+
+async def restore(state: NodePaths, days: Mapping[str, str], backup: str) -> list[RestoredVo]:
+    """Fill the fabric's store in `state` from its folders `backups/VO/DAY`. XosError."""
+    config = load_node(state)
+    renew_server_certificate(state, config)  # that of an old backup has expired
+    with _server(state, config) as server:
+        system = await connect_system(config, load_grid(state.private), server.url)
+        try:
+            return [await _restore_vo(state, server, system, vo, day, backup) for vo, day in days.items()]
+        finally:
+            await system.close()
+
+
+@contextlib.contextmanager
+def _server(state: NodePaths, config: NodeConfig) -> Iterator[natsserver.ServerConfig]:
+    with socket.create_server((_LOOPBACK, 0)) as probe:
+        port = probe.getsockname()[1]
+    usual = daemons.server_config(state, config, load_grid(state.private))
+    log = state.dir / "nats-server.log"
+    server = dataclasses.replace(usual, host=_LOOPBACK, listen="", client_port=port, log_file=log)
+    natsserver.write_config(server)
+    argv = [*tools.ending_with_us("KILL"), *natsserver.argv(server)]
+    with log.open("wb") as output, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as process:
+        try:
+            yield server
+        except XosError as error:
+            if process.poll() is None:
+                raise
+            raise ServerFailed(f"the NATS server of the restore has ended: {last_error(log)}", "repeat the command") from error
+        finally:
+            process.terminate()
+            try:
+                process.wait(STOP_S)
+            except subprocess.TimeoutExpired:
+                process.kill()  # it syncs each write
+
+
+async def _restore_vo(
+    state: NodePaths, server: natsserver.ServerConfig, system: SystemAccount, vo: str, day: str, backup: str
+) -> RestoredVo:
+    entry = msgspec.structs.replace(grid_file.load_grid(state.dir).vos[vo], fabric=[server.url])
+    runtime = await VoRuntime.open(node=server.name, entry=entry, folder=state.private / "vo" / vo, core=True)
+    try:
+        await runtime.fabric.wait_connected(START_S)
+        await backups.recover(runtime.fabric, state.backups(vo), day, copies=1)
+        await runtime.serve_core(load_grid(state.private), system, None)
+        assert runtime.cda is not None
+        assert runtime.backup_schedule is not None
+        desk, ended = runtime.cda.desk, 0
+        users = await desk.registry.users.all_held()
+        for user in users:
+            for sid in await desk.registry.sessions(user).names():
+                await Sessions(desk).end(user, sid, WHO)
+                ended += 1
+        await desk.publish_account()
+        await runtime.backup_schedule.forget_runs()
+        await runtime.audit.write(AuditRecord(int(time.time()), vo, WHO, "core.restore", True, f"from backup {backup} of {day}"))
+        return RestoredVo(
+            vo=vo,
+            members=sum(held.record.state != "removed" for held in users.values()),
+            nodes=len(await desk.registry.nodes.names()),
+            logins_ended=ended,
+            has_root_key=(runtime.folder / "root.secret").exists(),
+        )
+    finally:
+        await runtime.fabric.close()
+        runtime.audit.close()

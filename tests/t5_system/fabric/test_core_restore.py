@@ -1,0 +1,95 @@
+"""The only core node is backed up under a writing job, wiped, and restored by one command."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+
+import pytest
+
+from kits.backups import write_secrets
+from kits.grid import own_lab, until
+
+pytestmark = [pytest.mark.root, pytest.mark.needs("restic")]
+
+STATE = "/var/lib/xtreemos"
+VAULT = "/root/vault"
+RESTORE = f"xos core restore --from {VAULT}"
+WRITER = "mkdir -p many; i=0; until test -e stop; do i=$((i+1)); seq $i >new; sync new; mv new many/$i; sleep 0.05; done"
+CHECK = "cd ~/many; for i in $(seq {count}); do seq $i | cmp - $i || exit; done"
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with own_lab(f"t5-{os.getpid()}-restore", "--nodes", "3", "--core", "1") as grid:
+        write_secrets(grid)
+        yield grid
+
+
+def _root(lab, script, node="n1"):
+    return lab.out(f"set -e; exec 2>&1; {script}", user=None, node=node, timeout_s=180)
+
+
+def _backups_summary(lab):
+    return json.loads(lab.sh("xos health --json", user=None).stdout)["areas"]["backups"]["summary"]
+
+
+def _back_up_under_a_writer(lab):
+    """Return the number of files that were written before the nightly run."""
+    on_n2 = functools.partial(lab.out, node="n2")
+    writer = on_n2(f"cd; xos sub -n --node n2 -- sh -c '{WRITER}'").strip()
+    until(lambda: lab.sh("test -e ~/many/20", node="n2").returncode == 0, "the job writes")
+    count = int(on_n2("ls ~/many | wc -l"))
+    assert "has this core node" in _root(lab, f"xos fs backup --all --to {VAULT} --every night")
+    until(lambda: "succeeded" in _root(lab, "xos fs backups"), "the nightly run", 120)
+    assert len(json.loads(_root(lab, f"xos core backups --from {VAULT} --json"))) == 2
+    on_n2(f"touch ~/stop; xos wait {writer}")
+    return count
+
+
+@pytest.mark.integrity
+@pytest.mark.timeout(600)
+def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
+    on_n2 = functools.partial(lab.out, node="n2")
+    assert _backups_summary(lab).endswith("the only core node: no backup")
+    older = on_n2("xos sub -n --node n2 -- sleep infinity").strip()
+    stolen = json.loads(lab.out("xos whoami --json", user="bob", node="n2"))["sid"]
+    count = _back_up_under_a_writer(lab)
+    assert "without a backup" in _backups_summary(lab).rpartition("the only core node")[2]
+    key = f"-F -f <(grep -a -o -E '[[:alnum:]+/]{{40,}}' {STATE}/node/grid.secret)"
+    assert (
+        _root(lab, f"grep -r -l {key} {VAULT} {STATE} --exclude-dir scratch --exclude-dir fabric") == f"{STATE}/node/grid.secret\n"
+    )
+
+    assert "can be restored" in _root(lab, f"{RESTORE} --trial; test ! -e {STATE}/restore-trial")
+    assert b"--replace" in lab.sh(RESTORE, user=None).stderr
+    assert b"needs root" in lab.sh(f"{RESTORE} --trial").stderr
+    on_n2(f"xos vo revoke {stolen}; xos fs snapshot home-alice later")
+    newer = on_n2("cd; xos sub -n --node n2 -o newer.out -- sh -c 'echo begun; sleep infinity'").strip()
+    until(lambda: "running" in on_n2(f"xos ps {newer}"), "the job runs")
+    last_inode = int(on_n2("cd; echo later >later; sync later; stat -c %i later"))
+
+    _root(lab, f"xos down; find {STATE} -mindepth 1 -delete")
+    assert "xos fs fsck" in _root(lab, RESTORE).splitlines()[-1]
+    until(lambda: "succeeded" in _root(lab, "xos fs backups") or "none yet" in _root(lab, "xos fs backups"), "the schedule is back")
+    assert "revoked.sid." + stolen in _root(lab, f"grep -r -a -h -o 'revoked.sid.{stolen}' {STATE}/node/fabric/alone")
+    for node in ("n1", "n2"):
+        lab.sh("xos logout", node=node)
+    until(lambda: lab.sh("xos ps", node="n2").returncode == 0, "a new login works", 60)
+    on_n2(CHECK.format(count=count), timeout_s=120)
+    assert "running" in on_n2(f"xos ps {older}")
+    ended = f"cat {STATE}/node/jobs/{newer}.1/*.json"
+    until(lambda: "sleep infinity" in (ps := _root(lab, "ps -eo args", node="n2")) and "echo begun" not in ps, "the newer job ends")
+    print(
+        lab.sh(f"xos ps -a; xos stat {newer}; xos wait {newer}; cat ~/newer.out; ls ~", node="n2"),
+        lab.sh(ended, user=None, node="n2"),
+    )
+    print(
+        lab.sh(
+            "xos health; xos fs fsck --repair; xos health; xos fs health --paths; xos vo audit demo --verify", user=None
+        ).stdout.decode()
+    )
+    assert int(lab.out("cd; echo fresh >fresh; stat -c %i fresh")) > last_inode
+    assert lab.out("cd; xos fs snapshot home-alice after >&2; echo changed >fresh; cat .snapshots/after/fresh") == "fresh\n"
+    assert on_n2("cd; job=$(xos sub -n --node n1 -- cat fresh) && xos wait $job && xos logs $job") == "changed\n"
