@@ -459,6 +459,34 @@ def test_the_kernel_has_logged_no_io_error(node):
     assert "I/O error" not in node.out("dmesg")
 
 
+@second_guest
+def test_the_core_node_is_wiped_and_restored_from_its_nightly_backup_under_writing_jobs(node):
+    """The guest is the only storage node, too, so the contents of files come back from the backup of their volume."""
+    vault, write = "/var/backups/physics", "i=0; while :; do i=$((i+1)); seq $i >$XOS_JOB/$i; sync $XOS_JOB/$i; sleep 1; done"
+    node.out("install -D -m 600 <(echo RESTIC_PASSWORD=a-long-password-2) /etc/xtreemos/backup.env; xos fs mkvol results")
+    jobs = [begin(node, f"cd /xos/physics/results; mkdir $XOS_JOB; (sleep 3; echo ready) & {write}") for _ in range(2)]
+    written = node.out(f"{RUN} -- sh -c 'cd /xos/physics/results; find . -type f -size +0 | sort | xargs sha256sum'")
+    assert all(job in written for job in jobs)
+    node.out(f"xos vo invite erin; xos fs backup --all --to {vault} --every night")
+    node.wait("xos fs backups | grep -q succeeded")
+    assert [row(node, job)["state"] for job in jobs] == ["running", "running"]
+    nightly = json.loads(node.out(f"xos core backups --from {vault} --json"))[1]["id"]
+    assert "can be restored" in node.out(f"xos core restore --from {vault} --trial")
+
+    node.out("systemctl stop xtreemos; rm -r /var/lib/xtreemos")
+    assert f"backup {nightly} has node n1" in node.out(f"xos core restore --from {vault}")
+    assert node.out("systemctl is-active xtreemos; ps -o unit= $(pgrep -f '[m] xtreemos.node.xosd')") == "active\nxtreemos.service"
+    node.wait("xos fs backups")
+    node.sh("xos logout")
+    node.out(f"echo {PASSWORD} | xos login carol@physics --password-stdin")
+    assert "erin" in node.out("xos vo members")
+    names = node.out(f"{RUN} -- sh -c 'cd /xos/physics/results; find . -type f'").split()
+    assert set(written.split()[1::2]) <= set(names)
+    node.out(f"xos fs recover results --from {vault}")
+    node.out(f"echo '{written}' | {RUN} -- sh -c 'cd /xos/physics/results/recovered-*; sha256sum --check --quiet'")
+    assert re.search(r"the only core node: .* without a backup", node.sh("xos health").stdout)
+
+
 def test_systemctl_stop_leaves_no_process_of_the_node(node):
     """The last test, since the node stays down. A job that calls `xos` gets an agent, which outlives xosd."""
     begin(node, "xos ps; echo ready; sleep 1000")

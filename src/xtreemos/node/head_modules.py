@@ -7,7 +7,7 @@ request waits for an import.
 from __future__ import annotations
 
 from xtreemos.aem.manager import driver
-from xtreemos.node.backup import schedule
+from xtreemos.node.backup import core_record, schedule
 from xtreemos.node.core import guarding, sealing
 from xtreemos.node.sites import registry
 from xtreemos.node.vo import applications, excerpt_server
@@ -20,6 +20,7 @@ from xtreemos.vo.cda.settings import temporary_vos
 __all__ = [
     "applications",
     "conditions",
+    "core_record",
     "driver",
     "end_dates",
     "excerpt_server",

@@ -94,6 +94,9 @@ FAMILIES = {
     "xos_health_core_backup_age_seconds": Family(
         "gauge", "Time since a core node's last backup of members and jobs, or since it joined.", (*_OF_VO, "core")
     ),
+    "xos_health_only_core_backup_age_seconds": Family(
+        "gauge", "Time since the only core node's last backup in a repository, or since it was made.", (*_OF_VO, "core")
+    ),
 }
 Sample = tuple[str, Mapping[str, str], float]
 

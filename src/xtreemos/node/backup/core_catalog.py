@@ -18,8 +18,8 @@ TOP: Final = "core"
 """The top folder within the snapshot. It corresponds to /var/lib/xtreemos."""
 MANIFEST: Final = "core.json"
 RECENT_S: Final = 7 * 86_400
-"""No backup is removed until another one is so much newer. A restored node backs itself up at once, and its operator may want to undo
-the restore."""
+"""No backup is removed until another one is so much newer. The newest backup of a day may be that of a node that was restored
+from the wrong one."""
 
 
 class Manifest(msgspec.Struct, frozen=True):

@@ -63,6 +63,8 @@ class Outcome(msgspec.Struct, frozen=True):
     """The node of a run that has begun and not ended."""
     disk_percent: int = 0
     """How full the disk of a repository in a folder was after the last run, if that succeeded."""
+    restored_at: int = 0
+    """When the only core node was restored, if no run has ended since."""
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -125,10 +127,14 @@ class Schedule:
             for name, plan in (await self._plans()).items()
         ]
 
-    async def forget_runs(self) -> None:
-        """Note that no run is under way. A restored registry shows the run that has made its backup. Unreachable."""
+    async def note_restore(self) -> None:
+        """Forget the run that has made the restored backup, and start none before the next night. Unreachable.
+
+        A run at once would wait for the files that were lost with the node, and keep `xos fs recover` from bringing them back.
+        """
+        now = int(self._clock())
         for name in await self._plans():
-            outcome = msgspec.structs.replace(await self._outcome(name), running_since=0, running_on="")
+            outcome = msgspec.structs.replace(await self._outcome(name), running_since=0, running_on="", restored_at=now)
             await self._bucket.put(f"{_OUTCOME}.{name}", msgspec.json.encode(outcome))
 
     async def _plans(self) -> dict[str, Plan]:
@@ -157,7 +163,8 @@ class Schedule:
     async def _is_due(self, name: str) -> bool:
         now = self._clock()
         is_resting = name in self._failed_at and 0 <= now - self._failed_at[name] < RETRY_S
-        done_at = (await self._outcome(name)).done_at
+        outcome = await self._outcome(name)
+        done_at = max(outcome.done_at, outcome.restored_at)
         return not is_resting and snapshot_schedule.is_due(
             [done_at] if done_at <= now + RETRY_S else [], now
         )  # else a clock was ahead

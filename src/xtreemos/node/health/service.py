@@ -121,7 +121,7 @@ class Health(Component):
     def _core_backup(self, runtime: VoRuntime) -> CoreBackup | None:
         if runtime.secrets is None:
             return None
-        from xtreemos.node.backup import core_record  # only core nodes load it
+        from xtreemos.node.backup import core_record
 
         if not core_record.is_only_core(self._node.config):
             return None

@@ -282,7 +282,7 @@ class _Verdict:
     def _core_backup(self) -> str:
         for node, report in self._facts.sites[CORE_SITE].reports.items():
             if backup := report.core_backup:
-                self._figure("core_node_backup_age_seconds", backup.age_s, core=node)
+                self._figure("only_core_backup_age_seconds", backup.age_s, core=node)
                 if backup.age_s > BACKUP_LATE_S:
                     lack = f"has had no backup for {span(backup.age_s)}" if backup.exists else "has no backup"
                     remedy = f"run `xos fs backup --all --to REPOSITORY --every night` on {node}"

@@ -104,7 +104,7 @@ async def _restore_vo(
                 await Sessions(desk).end(user, sid, WHO)
                 ended += 1
         await desk.publish_account()
-        await runtime.backup_schedule.forget_runs()
+        await runtime.backup_schedule.note_restore()
         await runtime.audit.write(AuditRecord(int(time.time()), vo, WHO, "core.restore", True, f"from backup {backup} of {day}"))
         return RestoredVo(
             vo=vo,
