@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import shutil
 
 import pytest
 
@@ -33,6 +34,13 @@ def _root(lab, script, node="n1"):
 
 def _backups_summary(lab):
     return json.loads(lab.sh("xos health --json", user=None).stdout)["areas"]["backups"]["summary"]
+
+
+def _log_in_again(lab):
+    """The lab logs a member in at the next command."""
+    for user, node in (("alice", "n1"), ("alice", "n2"), ("bob", "n1")):
+        lab.sh("xos logout", user=user, node=node)
+        until(lambda user=user, node=node: lab.sh("xos ps", user=user, node=node).returncode == 0, "a new login works", 60)
 
 
 def _back_up_under_a_writer(lab):
@@ -72,24 +80,39 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
 
     _root(lab, f"xos down; find {STATE} -mindepth 1 -delete")
     assert "xos fs fsck" in _root(lab, RESTORE).splitlines()[-1]
-    until(lambda: "succeeded" in _root(lab, "xos fs backups") or "none yet" in _root(lab, "xos fs backups"), "the schedule is back")
-    assert "revoked.sid." + stolen in _root(lab, f"grep -r -a -h -o 'revoked.sid.{stolen}' {STATE}/node/fabric/alone")
-    for node in ("n1", "n2"):
-        lab.sh("xos logout", node=node)
-    until(lambda: lab.sh("xos ps", node="n2").returncode == 0, "a new login works", 60)
-    on_n2(CHECK.format(count=count), timeout_s=120)
+    until(lambda: lab.sh("xos fs backups", user=None).returncode == 0, "the registry is back")
+    assert "running" not in _root(lab, "xos fs backups")
+    _log_in_again(lab)
+    assert stolen not in lab.out("xos vo sessions --json", user="bob")
+    assert len(json.loads(lab.out("xos vo sessions --json"))) == 2
+    lab.out(CHECK.format(count=count), timeout_s=120)
     assert "running" in on_n2(f"xos ps {older}")
-    ended = f"cat {STATE}/node/jobs/{newer}.1/*.json"
-    until(lambda: "sleep infinity" in (ps := _root(lab, "ps -eo args", node="n2")) and "echo begun" not in ps, "the newer job ends")
-    print(
-        lab.sh(f"xos ps -a; xos stat {newer}; xos wait {newer}; cat ~/newer.out; ls ~", node="n2"),
-        lab.sh(ended, user=None, node="n2"),
-    )
-    print(
-        lab.sh(
-            "xos health; xos fs fsck --repair; xos health; xos fs health --paths; xos vo audit demo --verify", user=None
-        ).stdout.decode()
-    )
+    until(lambda: "echo begun" not in _root(lab, "ps -eo args", node="n2"), "the newer job ends")
+    print(lab.sh(f"sleep 5; xos ps -a; xos stat {newer}; xos wait {newer}; xos logs {newer}; cat ~/newer.out; ls -a ~ ~/.xos-output", node="n2"))
+    print(lab.sh(f"grep -r -a -l 'no record of it' {STATE}/node/job* /var/log/xtreemos", user=None, node="n2"))
     assert int(lab.out("cd; echo fresh >fresh; stat -c %i fresh")) > last_inode
     assert lab.out("cd; xos fs snapshot home-alice after >&2; echo changed >fresh; cat .snapshots/after/fresh") == "fresh\n"
     assert on_n2("cd; job=$(xos sub -n --node n1 -- cat fresh) && xos wait $job && xos logs $job") == "changed\n"
+    assert "start the storage nodes" not in lab.sh("xos health", user=None).stdout.decode()
+    assert "the chain is whole" in _root(lab, "xos vo audit demo --verify")
+
+
+@pytest.mark.integrity
+@pytest.mark.timeout(600)
+def test_a_damaged_core_node_keeps_its_files_and_another_machine_takes_its_place_only_when_it_is_off(lab):
+    lab.out("xos fs mkvol single --replicas 1 --disks name==n1 && echo only here >/xos/demo/single/file && sync /xos/demo/single/file")
+    lab.sh(f"xos fs backup --all --to {VAULT}", user=None, timeout_s=180)
+    _root(lab, f"echo damaged >{STATE}/node/node.json; {RESTORE} --replace")
+    _log_in_again(lab)
+    assert lab.out("xos run --node n2 -- cat /xos/demo/single/file") == "only here\n"
+    assert _root(lab, f"cat {STATE}/replaced-*/node/node.damaged") == "damaged\n"
+
+    write_secrets(lab, "n3")
+    shutil.copytree(lab.file("n1", VAULT), lab.file("n3", VAULT))
+    assert b"is of another node" in lab.sh(f"{RESTORE} --replace", user=None, node="n3").stderr
+    _root(lab, f"xos down; find {STATE} -mindepth 1 -delete", node="n3")
+    assert b"still runs at" in lab.sh(RESTORE, user=None, node="n3").stderr
+    _root(lab, "xos down")
+    assert "node n1 is up (10.78." in _root(lab, RESTORE, node="n3")
+    lab.sh("xos logout", node="n2")
+    until(lambda: lab.sh("xos run -n --node n1 -- true", node="n2").returncode == 0, "n2 finds the new machine", 90)

@@ -25,7 +25,8 @@ from the wrong one."""
 class Manifest(msgspec.Struct, frozen=True):
     """The contents of a backup, as the file `MANIFEST` in it lists them."""
 
-    at: int
+    copied_at: int
+    """When the copy was complete. It knows no file that is younger."""
     days: dict[str, str]
     """For each VO of which the node is the core node, the name of its folder of streams in `node/backups/VO`."""
     files: dict[str, str]

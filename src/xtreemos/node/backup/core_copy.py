@@ -54,7 +54,7 @@ def _copy_folder(paths: NodePaths, folder: Path, target: Path, *, is_whole: bool
     """Copy the files of a folder, and then its subfolders. `is_whole`: a file that vanishes meanwhile is no temporary one."""
     target.mkdir(parents=True, exist_ok=True)
     shutil.copymode(folder, target)
-    is_store = is_metadata_store(folder)
+    is_store = _is_metadata_store(folder)
     for _ in range(TRIES):
         try:
             if is_store:
@@ -111,7 +111,7 @@ def copy_database(source: Path, target: Path) -> None:
     shutil.copymode(source, target)
 
 
-def is_metadata_store(folder: Path) -> bool:
+def _is_metadata_store(folder: Path) -> bool:
     """Tell whether a folder is that of a metadata server."""
     return (folder / "db" / "data.mdb").is_file()
 

@@ -68,7 +68,7 @@ def _stage(paths: NodePaths, config: NodeConfig, record: core_record.Record, wor
     core_copy.copy_node(paths, streams, copy)
     core_record.save(copy, record)
     days = {vo: folder.name for vo, folder in streams.items()}
-    manifest = core_catalog.Manifest(record.done_at, days, core_copy.checksums(copy.dir))
+    manifest = core_catalog.Manifest(int(time.time()), days, core_copy.checksums(copy.dir))
     (copy.dir / core_catalog.MANIFEST).write_bytes(formats.to_json(manifest))
 
 

@@ -1,4 +1,7 @@
-"""Turns a backup into a complete state folder, beside the node's own and without touching it. A trial restore is only this step."""
+"""Turns a backup into a complete state folder, beside the node's own and without touching it. A trial restore is only this step.
+
+The stores of metadata stay as they were. At each start their server skips the inode numbers and epochs that it may have given since.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,7 @@ import asyncio
 import contextlib
 import os
 import shutil
-import time
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -20,13 +21,7 @@ from xtreemos.node.backup import core_catalog, core_copy
 from xtreemos.node.backup.core_catalog import CoreBackup, Manifest
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.restore import registry
-from xtreemos.xtreemfs.mrc.fsck import repair, rules
-from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.store.database import open_store
-
-NUMBERS_PER_S: Final = 1 << 12
-EPOCHS_PER_S: Final = 1 << 20
-"""The counters also leap by the backup's age, so that a second restore of one backup passes the numbers of the first."""
 
 
 class BackupDamaged(XosError):
@@ -40,6 +35,7 @@ class Prepared(msgspec.Struct, frozen=True):
     """What a backup has turned out to contain."""
 
     backup: CoreBackup
+    copied_at: int
     vos: list[registry.RestoredVo]
 
 
@@ -66,10 +62,9 @@ def prepare(restic: Restic, backup: CoreBackup, work: Path) -> Prepared:
         os.close(folder_fd)
     manifest = _verified(state, backup, flaws)
     kept.refuse_newer(state)
-    age_s = max(0, int(time.time()) - manifest.at)
-    for folder in filter(core_copy.is_metadata_store, [path.parent for path in state.private.glob("fs/**/db")]):
-        skip_identifiers(folder, age_s)
-    return Prepared(backup, asyncio.run(registry.restore(state, manifest.days, backup.id)))
+    for path in state.private.glob("fs/**/db/data.mdb"):
+        open_store(path.parents[1]).close()  # checks every page
+    return Prepared(backup, manifest.copied_at, asyncio.run(registry.restore(state, manifest.days, backup.id)))
 
 
 def _verified(state: NodePaths, backup: CoreBackup, flaws: list[str]) -> Manifest:
@@ -82,12 +77,3 @@ def _verified(state: NodePaths, backup: CoreBackup, flaws: list[str]) -> Manifes
             return manifest
     flaw = flaws[0] if flaws else "it has no manifest"
     raise BackupDamaged(f"backup {backup.id} is damaged: {flaw}", "take an earlier one of `xos core backups`, with --backup ID")
-
-
-def skip_identifiers(folder: Path, age_s: int) -> None:
-    """Make a metadata server skip the inode numbers and epochs that it may have given since its backup, and doubt its clients' caches."""
-    with contextlib.closing(open_store(folder)) as store:
-        rules.doubt_sessions(store.kv)
-        repair.count_on(store.kv, repair.given_numbers(store.kv), repair.NUMBERS_LEAP + NUMBERS_PER_S * age_s)
-        epoch = schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8))
-        store.kv.put(schema.EPOCH, schema.pack64(epoch + repair.EPOCHS_LEAP + EPOCHS_PER_S * age_s))
