@@ -476,6 +476,7 @@ def test_the_core_node_is_wiped_and_restored_from_its_nightly_backup_under_writi
     node.out("systemctl stop xtreemos; rm -r /var/lib/xtreemos")
     assert f"backup {nightly} has node n1" in node.out(f"xos core restore --from {vault}")
     assert node.out("systemctl is-active xtreemos; ps -o unit= $(pgrep -f '[m] xtreemos.node.xosd')") == "active\nxtreemos.service"
+    assert node.out("stat -c %a /var/lib/xtreemos") == "755"
     node.wait("xos fs backups")
     node.sh("xos logout")
     node.out(f"echo {PASSWORD} | xos login carol@physics --password-stdin")

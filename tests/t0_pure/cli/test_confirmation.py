@@ -45,6 +45,7 @@ IRREVERSIBLE = (
     Row("fs snapshots", "full --nights 0", "nightly snapshots"),
     Row("fs snapshots", "full --nights -1", "nightly snapshots"),
     Row("fs rmbackups", "full --from /vault --keep-daily 1", "backups of volume full"),
+    Row("core restore", "--from /vault --replace", "changes since the backup"),
     Row("image remove", "solver", "Remove solver"),
     Row("topics drop", "sim archive", "pending messages"),
     Row("site remove", "lyon --force", "its volumes"),
@@ -61,6 +62,7 @@ HARMLESS = (
     "fs snapshot full monday",
     "fs snapshots full --nights 30",
     "fs rmbackups full --from /vault --keep-daily 1 --dry-run",
+    "core restore --from /vault --trial",
     "lab down --name absent",
 )
 """Other uses of those commands."""

@@ -19,10 +19,11 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import metrics
 from xtreemos.node.config import NodeConfig, SharedConsole
 from xtreemos.node.health import local, troubles
-from xtreemos.node.health.model import AREAS, HeadReport, NightlyBackup, Report, SiteState
+from xtreemos.node.health.model import AREAS, CoreBackup, HeadReport, NightlyBackup, Report, SiteState
 from xtreemos.node.health.verdict import Facts, SiteFacts, judge
 from xtreemos.xtreemfs import health as files
 from xtreemos.xtreemfs.directory.interface import State
+from xtreemos.xtreemfs.model import OsdRecord
 from xtreemos.xtreemfs.protocol.health import FileCounts, Health
 
 DAY_S = 86400
@@ -64,13 +65,35 @@ CASES = {
     "revoked keys": (report(core(revocations_percent=60)), {"stores": "warn"}),
     "no mount process": (report(files=None), {"files": "unknown", "backups": "unknown"}),
     "no file system": (report(files=None, has_files=False), {}),
-    "xos fs osds": (report(files=files.report(State(), {"c1": Health(files=FileCounts(unreachable=1))}, 0)), {"files": "fail"}),
+    "all storage nodes are up": (
+        report(files=files.report(State(), {"c1": Health(files=FileCounts(unreachable=1))}, 0)),
+        {"files": "fail"},
+    ),
+    "start the storage nodes": (
+        report(
+            files=files.report(
+                State(osds={"n1": OsdRecord(node="n1", address="", state="away")}),
+                {"c1": Health(files=FileCounts(unreachable=1))},
+                DAY_S,
+            )
+        ),
+        {"files": "fail"},
+    ),
     "xos vo renew demo": (report(authority_left_s=DAY_S, is_authority_ending=True), {"certificates": "warn"}),
     "xos vo backup demo": (report(core({"c2": HeadReport(backup_age_s=3 * DAY_S)})), {"backups": "warn"}),
     "h1 has not backed up the queue of site far": (
         report(head=HeadReport(site=SiteState(up={"h1": []}), backup_age_s=3 * DAY_S)),
         {"backups": "warn"},
     ),
+    "c2, the only core node, has no backup": (
+        report(core({"c2": HeadReport(core_backup=CoreBackup(exists=False, age_s=3 * DAY_S))})),
+        {"backups": "warn"},
+    ),
+    "the only core node, has had no backup for": (
+        report(core({"c2": HeadReport(core_backup=CoreBackup(exists=True, age_s=3 * DAY_S))})),
+        {"backups": "warn"},
+    ),
+    "the only core node: no backup": (report(core({"c2": HeadReport(core_backup=CoreBackup(exists=False, age_s=60))})), {}),
     "xos fs backups": (report(core(backups=[NightlyBackup(has_failed=True)])), {"backups": "warn"}),
     "xos fs rmbackups": (report(core(backups=[NightlyBackup(disk_percent=85)])), {"backups": "warn"}),
     "--every night": (report(files=msgspec.structs.replace(FILES, oldest_backup_s=3 * DAY_S)), {"backups": "warn"}),

@@ -88,7 +88,12 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
     lab.out(CHECK.format(count=count), timeout_s=120)
     assert "running" in on_n2(f"xos ps {older}")
     until(lambda: "echo begun" not in _root(lab, "ps -eo args", node="n2"), "the newer job ends")
-    print(lab.sh(f"sleep 5; xos ps -a; xos stat {newer}; xos wait {newer}; xos logs {newer}; cat ~/newer.out; ls -a ~ ~/.xos-output", node="n2"))
+    print(
+        lab.sh(
+            f"sleep 5; xos ps -a; xos stat {newer}; xos wait {newer}; xos logs {newer}; cat ~/newer.out; ls -a ~ ~/.xos-output",
+            node="n2",
+        )
+    )
     print(lab.sh(f"grep -r -a -l 'no record of it' {STATE}/node/job* /var/log/xtreemos", user=None, node="n2"))
     assert int(lab.out("cd; echo fresh >fresh; stat -c %i fresh")) > last_inode
     assert lab.out("cd; xos fs snapshot home-alice after >&2; echo changed >fresh; cat .snapshots/after/fresh") == "fresh\n"
@@ -100,7 +105,9 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
 @pytest.mark.integrity
 @pytest.mark.timeout(600)
 def test_a_damaged_core_node_keeps_its_files_and_another_machine_takes_its_place_only_when_it_is_off(lab):
-    lab.out("xos fs mkvol single --replicas 1 --disks name==n1 && echo only here >/xos/demo/single/file && sync /xos/demo/single/file")
+    lab.out(
+        "xos fs mkvol single --replicas 1 --disks name==n1 && echo only here >/xos/demo/single/file && sync /xos/demo/single/file"
+    )
     lab.sh(f"xos fs backup --all --to {VAULT}", user=None, timeout_s=180)
     _root(lab, f"echo damaged >{STATE}/node/node.json; {RESTORE} --replace")
     _log_in_again(lab)

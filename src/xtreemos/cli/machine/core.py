@@ -34,9 +34,11 @@ def backups(source: Source, secrets: Secrets = SECRETS, as_json: Json = False) -
 
     def work() -> None:
         context.need_root()
-        from xtreemos.node.backup import core_catalog, repository, restic
+        from xtreemos.node.backup import core_catalog, repository
+        from xtreemos.node.restore import installation
 
-        engine = restic.Restic(repository.load(source, secrets), context.node_paths().restic_cache)
+        target = repository.load(source, secrets)
+        engine = installation.open_repository(context.node_paths(), target)
         rows = core_catalog.backups_in(engine.snapshots())
         lines = [(row.id, row.node, row.vo, _time(row.at), row.release, _time(row.founded_at)) for row in rows]
         table = text.table(("backup", "node", "vo", "state of", "release", "founded"), lines)
@@ -59,7 +61,7 @@ def restore(
 
     def work() -> None:
         context.need_root()
-        from xtreemos.node.backup import core_catalog, repository, restic
+        from xtreemos.node.backup import core_catalog, repository
         from xtreemos.node.restore import installation
 
         if trial and (replace or address):
@@ -74,7 +76,7 @@ def restore(
         elif not trial and installation.has_state(paths):
             hint = "start it with `xos up`, check the backup with --trial, or give up the node's state with --replace"
             raise UsageError(f"this machine has a node in {paths.dir}", hint)
-        engine = restic.Restic(repository.load(source, secrets), paths.restic_cache)
+        engine = installation.open_repository(paths, repository.load(source, secrets))
         backup = core_catalog.choose(core_catalog.backups_in(engine.snapshots()), wanted)
         if trial:
             _describe(installation.try_out(paths, engine, backup))

@@ -15,7 +15,7 @@ import sqlite3
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -27,6 +27,7 @@ from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
 from xtreemos.node import start
 from xtreemos.node.backup import core_copy
 from xtreemos.node.backup.core_catalog import CoreBackup
+from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.config import NodeConfig, load_node
 from xtreemos.node.restore import preparation
@@ -50,11 +51,16 @@ class Journal(msgspec.Struct, frozen=True):
     replaced: str
 
 
-@contextlib.contextmanager
-def _alone(paths: NodePaths) -> Iterator[None]:
+def open_repository(paths: NodePaths, repository: Repository) -> Restic:
+    """Return a repository on a machine that may have no state folder yet. Restic would make that folder private, for its cache."""
     if not paths.dir.exists():
         paths.dir.mkdir(parents=True)
         paths.dir.chmod(0o755)  # users read grid.json, whatever root's umask is
+    return Restic(repository, paths.restic_cache)
+
+
+@contextlib.contextmanager
+def _alone(paths: NodePaths) -> Iterator[None]:
     folder_fd = os.open(paths.dir, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:
@@ -111,6 +117,10 @@ def restore(paths: NodePaths, restic: Restic, backup: CoreBackup) -> Journal:
         try:
             prepared = preparation.prepare(restic, backup, work)
             state = preparation.state_in(work)
+            if absent := [disk for disk in load_node(state).disks if not os.path.isdir(disk)]:
+                raise UsageError(
+                    f"the node has stored files in {absent[0]}", "mount that disk, or make an empty folder if it is lost"
+                )
             asyncio.run(_refuse_second_core(state, [one.vo for one in prepared.vos]))
             _outwait_skew(paths, prepared)
             replaced = time.strftime("replaced-%Y-%m-%d-%H%M%S") if has_state(paths) else ""
@@ -200,9 +210,26 @@ def _move(paths: NodePaths, journal: Journal) -> None:
                 _rename(store, target)
         write_atomically(paths.grid_json, state.grid_json.read_bytes(), 0o644)
         _rename(state.private, paths.private)
+    give_up_lost_store(paths, load_node(paths))
     paths.restore_journal.unlink()
     sync_path(paths.dir)
     preparation.remove(_work(paths))
+
+
+def give_up_lost_store(paths: NodePaths, config: NodeConfig) -> None:
+    """Tell the further disks that the object store in the node's own folder is lost. Their server would wait for it to be mounted."""
+    for vo in config.vos:
+        own = paths.private / "fs" / vo / "osd"
+        for path in (Path(disk, vo, NAME_FILE) for disk in config.disks):
+            if (own / NAME_FILE).exists() or not path.exists():
+                continue
+            try:
+                name = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+            except (OSError, msgspec.DecodeError) as error:
+                log.warning("%s cannot be read: %s", path, error)  # the object server leaves such a disk out, and reports it
+                continue
+            folders = {disk: "lost" if folder == str(own) else folder for disk, folder in name.get("folders", {}).items()}
+            write_atomically(path, msgspec.json.encode(name | {"folders": folders}))
 
 
 def _rename(source: Path, target: Path) -> None:

@@ -56,3 +56,7 @@ def test_an_unknown_later_attempt_is_killed_once_the_job_runs_elsewhere():
     bench.beat(live=[(job_name(1), 1, 5.0)])
     sent = bench.beat("n2", live=[(job_name(1), 9)])
     assert (Fence() in sent, orders_of(sent)[0].kills) == (True, [Kill(job_name(1), 9)])
+
+
+def test_the_node_is_told_why_a_job_that_the_log_lacks_is_killed():
+    assert orders_of(Bench().beat(live=[(job_name(1), 1)]))[0].kills == [Kill(job_name(1), 1, is_unknown=True)]

@@ -80,6 +80,20 @@ def test_one_node_runs_a_plan_once_a_night_whatever_restarts_until_it_is_ended()
     simulate(scenario)
 
 
+def test_after_a_restore_no_run_is_shown_and_none_begins_before_the_next_night():
+    async def scenario(cores):
+        await asyncio.sleep(300)
+        await cancel_all(list(cores.tasks.values()))
+        await cores.first.note_restore()
+        assert not (await cores.start("n1").rows())[0]["running_on"]
+        await asyncio.sleep(13 * HOUR_S)
+        assert cores.began == ["n1"]
+        await asyncio.sleep(3 * HOUR_S)
+        assert cores.began == ["n1", "n1"]
+
+    simulate(scenario)
+
+
 def test_another_node_takes_over_a_run_that_was_interrupted():
     async def scenario(cores):
         await asyncio.sleep(300)
