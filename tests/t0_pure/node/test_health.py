@@ -33,7 +33,11 @@ FILES = files.report(State(), {}, 0)
 
 def core(heads=None, **state) -> SiteFacts:
     site = SiteState(**{"up": UP, "streams": {"JOBSUB": (1, 100), "LOG0": (1, 100)}} | state)
-    answers = {"c1": HeadReport(site=site, backup_age_s=60), "c2": HeadReport(), "c3": HeadReport()}
+    answers = {
+        "c1": HeadReport(site=site, backup_age_s=60, core_backup=CoreBackup(exists=True, age_s=60)),
+        "c2": HeadReport(),
+        "c3": HeadReport(),
+    }
     return SiteFacts(size=3, heads=answers | (heads or {}), nodes=list(UP))
 
 
@@ -85,15 +89,18 @@ CASES = {
         report(head=HeadReport(site=SiteState(up={"h1": []}), backup_age_s=3 * DAY_S)),
         {"backups": "warn"},
     ),
-    "c2, the only core node, has no backup": (
-        report(core({"c2": HeadReport(core_backup=CoreBackup(exists=False, age_s=3 * DAY_S))})),
+    "c1, the only core node, has no backup": (
+        report(core({"c1": HeadReport(site=core().state, core_backup=CoreBackup(exists=False, age_s=3 * DAY_S))})),
         {"backups": "warn"},
     ),
     "the only core node, has had no backup for": (
-        report(core({"c2": HeadReport(core_backup=CoreBackup(exists=True, age_s=3 * DAY_S))})),
+        report(core({"c1": HeadReport(site=core().state, core_backup=CoreBackup(exists=True, age_s=3 * DAY_S))})),
         {"backups": "warn"},
     ),
-    "the only core node: no backup": (report(core({"c2": HeadReport(core_backup=CoreBackup(exists=False, age_s=60))})), {}),
+    "the only core node: no backup": (
+        report(core({"c1": HeadReport(site=core().state, core_backup=CoreBackup(exists=False, age_s=60))})),
+        {},
+    ),
     "xos fs backups": (report(core(backups=[NightlyBackup(has_failed=True)])), {"backups": "warn"}),
     "xos fs rmbackups": (report(core(backups=[NightlyBackup(disk_percent=85)])), {"backups": "warn"}),
     "--every night": (report(files=msgspec.structs.replace(FILES, oldest_backup_s=3 * DAY_S)), {"backups": "warn"}),

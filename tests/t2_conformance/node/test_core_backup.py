@@ -142,7 +142,7 @@ def test_a_restore_that_is_killed_at_any_move_is_completed_and_loses_nothing(pat
     assert count >= 8
 
 
-@pytest.mark.log_warnings("is missing", "given up")
+@pytest.mark.log_warnings("is missing|given up")
 def test_further_disks_do_not_wait_for_the_object_store_of_a_wiped_node(paths, tmp_path):
     folders = [paths.private / "fs/demo/osd", tmp_path / "disk/demo"]
 

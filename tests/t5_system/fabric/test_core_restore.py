@@ -87,14 +87,9 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
     assert len(json.loads(lab.out("xos vo sessions --json"))) == 2
     lab.out(CHECK.format(count=count), timeout_s=120)
     assert "running" in on_n2(f"xos ps {older}")
-    until(lambda: "echo begun" not in _root(lab, "ps -eo args", node="n2"), "the newer job ends")
-    print(
-        lab.sh(
-            f"sleep 5; xos ps -a; xos stat {newer}; xos wait {newer}; xos logs {newer}; cat ~/newer.out; ls -a ~ ~/.xos-output",
-            node="n2",
-        )
+    until(
+        lambda: "job manager has no record of it" in lab.sh(f"xos stat {newer}", node="n2").stdout.decode(), "the newer job's end"
     )
-    print(lab.sh(f"grep -r -a -l 'no record of it' {STATE}/node/job* /var/log/xtreemos", user=None, node="n2"))
     assert int(lab.out("cd; echo fresh >fresh; stat -c %i fresh")) > last_inode
     assert lab.out("cd; xos fs snapshot home-alice after >&2; echo changed >fresh; cat .snapshots/after/fresh") == "fresh\n"
     assert on_n2("cd; job=$(xos sub -n --node n1 -- cat fresh) && xos wait $job && xos logs $job") == "changed\n"
