@@ -26,7 +26,7 @@ TRIES: Final = 5
 """For a part that a daemon has rotated, trimmed or replaced while it was read."""
 _LEFT_OUT: Final = (
     *("node/backups", "node/grow", "node/images", "node/jobs", "node/roots", "node/scratch", "node/ssh", "node/services.json"),
-    *("node/fs/*/osd", "node/*.sqlite-*", "node/vo/*/site/*/jetstream"),
+    *("node/fs/*/osd", "node/*.sqlite-*", "node/vo/*/site/*/jetstream", "node/repairs", "*.spare", "*.damaged"),
 )
 """Members' data, caches, and what is made anew. A file that a later feature adds is included."""
 _OF_FABRIC: Final = ("node/fabric/*.pem", "node/fabric/jwt")

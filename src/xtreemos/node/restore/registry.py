@@ -18,6 +18,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.fabric import natsserver
+from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import ServerFailed
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import tools
@@ -27,7 +28,7 @@ from xtreemos.node.config import NodeConfig, load_node
 from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.vo import backups
-from xtreemos.node.vo.runtime import VoRuntime, connect_system
+from xtreemos.node.vo.runtime import VoRuntime, operator_claims, system_credentials
 from xtreemos.vo.audit.audit_log import AuditRecord
 from xtreemos.vo.cda.core.sessions import Sessions
 from xtreemos.vo.pki.authority_keys import load_grid
@@ -55,11 +56,7 @@ async def restore(state: NodePaths, days: Mapping[str, str], backup: str) -> lis
     config = load_node(state)
     renew_server_certificate(state, config)  # that of an old backup has expired
     with _server(state, config) as server:
-        system = await connect_system(config, load_grid(state.private), server.url)
-        try:
-            return [await _restore_vo(state, server, system, vo, day, backup) for vo, day in days.items()]
-        finally:
-            await system.close()
+        return [await _restore_vo(state, config, server.url, vo, day, backup) for vo, day in days.items()]
 
 
 @contextlib.contextmanager
@@ -70,7 +67,7 @@ def _server(state: NodePaths, config: NodeConfig) -> Iterator[natsserver.ServerC
     log = state.dir / "nats-server.log"
     server = dataclasses.replace(usual, host=_LOOPBACK, listen="", client_port=port, log_file=log)
     natsserver.write_config(server)
-    argv = [*tools.ending_with_us("KILL"), *natsserver.argv(server)]
+    argv = [*tools.ending_with_us("KILL"), natsserver.find_binary(), "-c", str(server.config_file)]
     with log.open("wb") as output, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as process:
         try:
             yield server
@@ -86,15 +83,15 @@ def _server(state: NodePaths, config: NodeConfig) -> Iterator[natsserver.ServerC
                 process.kill()  # it syncs each write
 
 
-async def _restore_vo(
-    state: NodePaths, server: natsserver.ServerConfig, system: SystemAccount, vo: str, day: str, backup: str
-) -> RestoredVo:
-    entry = msgspec.structs.replace(grid_file.load_grid(state.dir).vos[vo], fabric=[server.url])
-    runtime = await VoRuntime.open(node=server.name, entry=entry, folder=state.private / "vo" / vo, core=True)
+async def _restore_vo(state: NodePaths, config: NodeConfig, url: str, vo: str, day: str, backup: str) -> RestoredVo:
+    grid, entry = load_grid(state.private), msgspec.structs.replace(grid_file.load_grid(state.dir).vos[vo], fabric=[url])
+    runtime = await VoRuntime.open(node=config.name, entry=entry, folder=state.private / "vo" / vo, core=True)
+    as_system = await Fabric.connect(runtime.fabric.settings, lambda: system_credentials(grid), wait_s=None)
     try:
         await runtime.fabric.wait_connected(START_S)
+        await as_system.wait_connected(START_S)
         await backups.recover(runtime.fabric, state.backups(vo), day, copies=1)
-        await runtime.serve_core(load_grid(state.private), system, None)
+        await runtime.serve_core(grid, SystemAccount(as_system, operator_claims(grid, int(config.created_at))), None)
         assert runtime.cda is not None
         assert runtime.backup_schedule is not None
         desk, ended = runtime.cda.desk, 0
@@ -114,5 +111,6 @@ async def _restore_vo(
             has_root_key=(runtime.folder / "root.secret").exists(),
         )
     finally:
+        await as_system.close()
         await runtime.fabric.close()
         runtime.audit.close()

@@ -1024,13 +1024,13 @@ def service_credentials(node: str, trust: Trust, secrets: VoSecrets) -> FabricCr
     return FabricCredentials(token, key)
 
 
-async def connect_system(config: NodeConfig, grid: GridSecrets, server: str = "") -> SystemAccount:
-    """Connect to the system account of the fabric, at this node's usual server or at `server`; does not wait for it."""
+async def connect_system(config: NodeConfig, grid: GridSecrets) -> SystemAccount:
+    """Connect to the system account of the fabric; does not wait for it."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     tls.load_verify_locations(cadata=grid.fabric_ca_pem)
     settings = Settings(
-        servers=(server or f"{config.address}:{config.nats_port}",),
+        servers=(f"{config.address}:{config.nats_port}",),
         tls=tls,
         inbox=subjects.service_inbox(config.name),
         name=f"xosd {config.name} system",
