@@ -1,13 +1,17 @@
 """The folder of a metadata server is put back from a copy, as after the loss of its disk, while mounts are up."""
 
+import asyncio
 import contextlib
 import os
 import shutil
 
 import pytest
 
-from instruments.fsgrid import FsGrid, wait_for
-from kits.fsgrid import sync_mount
+from instruments.fsgrid import FsGrid, ask, wait_for
+from kits.fsgrid import patiently, sync_mount
+from xtreemos.fabric import rpc
+from xtreemos.xtreemfs.model import VolumePolicy
+from xtreemos.xtreemfs.protocol import calls, messages
 
 pytestmark = pytest.mark.integrity
 
@@ -47,3 +51,140 @@ def test_after_a_server_was_put_back_from_a_copy_nothing_that_it_forgot_is_shown
             os.fsync(held)
         with contextlib.suppress(OSError):
             os.close(held)
+
+
+OLD = b"the text of the backup\n" * 9000
+SMALL = OLD[:900]
+CHANGED = {
+    "shorter": (OLD, b"new\n"),
+    "small-shorter": (SMALL, b"new\n"),
+    "emptied": (SMALL, b""),
+    "was-empty": (b"", SMALL),
+    "same-size": (SMALL, SMALL.upper()),
+}
+
+
+def _back_up(grid):
+    """Copy the metadata server's folder; return the function that puts the copy back."""
+    folder = grid.mrc_socket.with_suffix("")
+    copy = folder.with_suffix(".copy")
+    grid.mrc.kill()
+    shutil.copytree(folder, copy)
+    grid.mrc.start()
+
+    def restore():
+        grid.mrc.kill()
+        shutil.rmtree(folder)
+        copy.rename(folder)
+        grid.mrc.start()
+
+    return restore
+
+
+def _read_elsewhere(folder):
+    """Take the leases from the writer, so that all is at the servers."""
+    return {path.name: patiently(path.read_bytes) for path in folder.iterdir()}
+
+
+def _deleted(grid, count):
+    """Tell whether every object server has deleted so many files."""
+
+    async def deleted(node):
+        with contextlib.closing(await rpc.connect_unix(grid.osd_socket(node))) as peer:
+            call = peer.open("osd.columns", calls.params(messages.OsdColumns()))
+            return sum([row[2] == "deleted" async for rows in call.events() for row in rows])
+
+    return all(asyncio.run(deleted(f"n{number + 1}")) == count for number in range(len(grid.osds)))
+
+
+@pytest.mark.log_warnings(".")
+@pytest.mark.parametrize("encrypt", [False, True], ids=["plain", "encrypted"])
+def test_files_that_are_newer_than_restored_metadata_are_right_or_fail(encrypt):
+    with FsGrid(mounts=2, osds=2, policy=VolumePolicy(encrypt=encrypt, copies=2, ahead=True)) as grid:
+        here, there = grid.paths
+        before = {name: old for name, (old, _new) in CHANGED.items()}
+        before |= {"appended": OLD, "small-appended": SMALL, "unchanged": OLD, "renamed-over": SMALL, "deleted": OLD}
+        for name, data in before.items():
+            (here / name).write_bytes(data)
+        assert _read_elsewhere(there) == before
+        times = {name: (there / name).stat().st_mtime_ns for name in before}
+        restore = _back_up(grid)
+
+        expected = {name: new for name, (_old, new) in CHANGED.items()}
+        for name, data in expected.items():
+            (here / name).write_bytes(data)
+        for name in ("appended", "small-appended"):
+            with (here / name).open("ab") as file:
+                file.write(b"more\n")
+            expected[name] = before[name] + b"more\n"
+        (here / "draft").write_bytes(b"saved by rename\n")
+        (here / "draft").rename(here / "renamed-over")
+        (here / "deleted").unlink()
+        _read_elsewhere(there)
+        for mount in grid.mounts:
+            mount.stop()
+        wait_for(lambda: _deleted(grid, 2), "the deletions")
+        for osd in grid.osds:  # the proof outlasts their processes
+            osd.stop()
+            osd.start()
+        restore()
+        grid.mounts[0].start()
+
+        for name, data in expected.items():
+            assert (here / name).stat().st_size == len(data), name
+            assert (here / name).read_bytes() == data, name
+            assert (here / name).stat().st_mtime_ns > times[name], "make, rsync and backups see the change"
+        assert (here / "unchanged").read_bytes() == OLD
+        assert (here / "unchanged").stat().st_mtime_ns == times["unchanged"]
+        wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
+        assert "7 had newer data, and 2 have none" in grid.mrc.text(), grid.mrc.text()
+        grid.mrc.kill()
+        grid.mrc.start()
+        for name in ("renamed-over", "deleted"):
+            with pytest.raises(OSError, match="Input/output"):
+                (here / name).read_bytes()
+            (here / name).unlink()
+            (here / name).write_text("recovered")
+            assert (here / name).read_text() == "recovered"
+
+
+@pytest.mark.log_warnings(".")
+def test_a_replica_that_was_struck_out_after_the_backup_is_not_read():
+    with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2)) as grid:
+        here, there = grid.paths
+        (here / "f").write_bytes(OLD)
+        _read_elsewhere(there)
+        restore = _back_up(grid)
+        stale = grid.osds[0]
+        stale.stop()
+        (here / "f").write_bytes(b"new\n")
+        assert _read_elsewhere(there) == {"f": b"new\n"}
+        for mount in grid.mounts:
+            mount.stop()
+        restore()
+        wait_for(lambda: "older than the data on n2" in grid.mrc.text(), "the proof")
+        grid.mounts[0].start()
+        with pytest.raises(TimeoutError):  # the silent replica might be the current one
+            (here / "f").read_bytes()
+        stale.start()
+        wait_for(lambda: "1 had newer data" in grid.mrc.text(), "the comparison of all files")
+        assert patiently((here / "f").read_bytes) == b"new\n"
+
+
+@pytest.mark.log_warnings(".")
+def test_an_ordinary_restart_is_not_taken_for_a_restore():
+    with FsGrid() as grid:
+        (here,) = grid.paths
+        for number in range(3):
+            (here / f"f{number}").write_bytes(SMALL)
+            (here / "gone").write_bytes(SMALL)
+            sync_mount(here)
+            (here / "gone").unlink()
+            grid.mounts[0].stop()
+            wait_for(lambda count=number + 1: _deleted(grid, count), "the deletion")
+            grid.mrc.kill()
+            grid.mrc.start()
+            grid.mounts[0].start()
+            assert (here / "f0").read_bytes() == SMALL
+        assert ask(grid.osd_socket("n1"), "osd.status", calls.params(messages.OsdStatus()))["counters"]["osd.proofs"] >= 3
+        assert "older than" not in grid.mrc.text()

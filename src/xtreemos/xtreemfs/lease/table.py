@@ -791,6 +791,11 @@ class Table:
         writers = (client for client, holding in inode.holders.items() if holding.writes and holding.epoch <= epoch)
         return inode.fencing > 0 or any(away or self._sessions[client].connected for client in writers)
 
+    def has_connected_writer(self, ino: int) -> bool:
+        """Tell whether a client that is connected may write an inode."""
+        holders = self._inodes[ino].holders.items() if ino in self._inodes else ()
+        return any(holding.writes and self._sessions[client].connected for client, holding in holders)
+
     def is_held_away(self, ino: int) -> bool:
         """Tell whether a client that is away, and may come back, has a lease of an inode: it has not heard that it is asked back."""
         inode = self._inodes.get(ino)

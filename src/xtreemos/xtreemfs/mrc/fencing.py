@@ -165,6 +165,7 @@ class Fencing:
 
     async def _end_writers(self, ino: int, epoch: int) -> None:
         core = self._core
+        await self._compare(ino)
         layout = core.state.cold(ino).layout
         try:
             size, blocks, is_final = await self._size(ino, epoch, layout) if layout is not None else (0, 0, False)
@@ -176,6 +177,15 @@ class Fencing:
         if size != known.size or blocks > known.blocks:
             await self._when_there_is_room(lambda: core.execute(do.Update(ino, size=size, blocks=blocks), volume_of(ino)))
         await self._when_there_is_room(lambda: core.execute(do.WritersDone(((ino, ""),))))
+
+    async def _compare(self, ino: int) -> None:
+        """Wait for `Core.before_use`, however long that takes: in a restored store the longest replica may be an outdated one."""
+        while True:
+            try:
+                return await self._core.before_use(ino)
+            except FsError:
+                self._core.leasing.wait_no_more(ino)
+            await asyncio.sleep(AGAIN_S_MAX)
 
     @staticmethod
     async def _when_there_is_room(change: Callable[[], T]) -> T:

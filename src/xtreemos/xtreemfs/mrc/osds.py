@@ -6,7 +6,8 @@ import asyncio
 import errno
 from typing import Any, Final
 
-from xtreemos.errors import Unreachable
+from xtreemos.errors import RemoteError, Unreachable
+from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.xtreemfs.checksums import sums_of
 from xtreemos.xtreemfs.directory.interface import Directory, State
 from xtreemos.xtreemfs.errors import FsError
@@ -15,7 +16,7 @@ from xtreemos.xtreemfs.osd.model import DamageRow
 from xtreemos.xtreemfs.protocol import calls
 from xtreemos.xtreemfs.protocol.messages import FenceRow, OsdData, OsdDelete, OsdFence, OsdRead, OsdStatus, OsdWritten
 from xtreemos.xtreemfs.protocol.repair import Healed, OsdCondemn, OsdEmpty, OsdHeal, OsdPull, Pulled
-from xtreemos.xtreemfs.protocol.replicas import Judged, OldBlocks
+from xtreemos.xtreemfs.protocol.replicas import PROOFS_MAX, AskColumn, AskProofs, ColumnState, Judged, OldBlocks
 from xtreemos.xtreemfs.striping import OsdConnections
 
 CALL_S: Final = 10.0
@@ -77,9 +78,25 @@ class Osds:
         rows = calls.answer_of(await self._call(osd, "osd.oldblocks", OldBlocks()), tuple[tuple[int, int], ...])
         return {volume: min(max(0, taken), 1 << 50) for volume, taken in rows}
 
-    async def delete(self, osd: str, inos: tuple[int, ...], width: int) -> None:
+    async def delete(self, osd: str, inos: tuple[int, ...], width: int, proof: bytes = b"") -> None:
         """Delete all columns of these files, none wider than `width`, on one OSD; RemoteError or Unreachable if that is not known to be done."""
-        await self._call(osd, "osd.delete", OsdDelete(inos, width))
+        await self._call(osd, "osd.delete", OsdDelete(inos, width, proof))
+
+    async def proofs(self, osd: str, mrc: str) -> tuple[bytes, ...]:
+        """Return the newest capabilities of `mrc` that an OSD has seen; none if its release keeps none. XosError."""
+        return calls.answer_of(await self._call_new(osd, "osd.proofs", AskProofs(mrc), []), tuple[bytes, ...])[:PROOFS_MAX]
+
+    async def column(self, osd: str, ino: int, column: int) -> ColumnState:
+        """Return the state of a column; "unknown" if the OSD's release does not say. XosError."""
+        return calls.answer_of(await self._call_new(osd, "osd.column", AskColumn(ino, column), ["unknown"]), ColumnState)
+
+    async def _call_new(self, osd: str, method: str, message: Any, otherwise: Any) -> Any:
+        try:
+            return await self._call(osd, method, message)
+        except RemoteError as error:
+            if error.code != NoSuchMethod.code:
+                raise
+            return otherwise
 
     async def pull(self, osd: str, message: OsdPull) -> Pulled:
         """Have an OSD copy a part of a column from another one. XosError."""

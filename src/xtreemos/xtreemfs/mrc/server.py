@@ -59,6 +59,7 @@ from xtreemos.xtreemfs.mrc.placements import Placements, through_node
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.health import Reporting
 from xtreemos.xtreemfs.mrc.repair.lost import Lost
+from xtreemos.xtreemfs.mrc.restore.driver import Restore
 from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.mrc.temporary import TemporaryVolumes
@@ -196,6 +197,7 @@ class Server:
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
             group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
+        self.restore = Restore(self.core, osds, is_takeover=self._heard_s is not None)
         self.locking = Locking(self.core, grace=sessions, absences=absences, on_contested=self.worker.contested)
         self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
         judge = self._judge_chain if self._doors.has_identity else None
@@ -400,6 +402,7 @@ class Server:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.worker.run(), name="worker")
             tasks.create_task(follow_for_ever(self.core), name="followed object servers")
+            tasks.create_task(self.restore.run(), name="restore")
             tasks.create_task(self.repairing.run(), name="repairing")
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")

@@ -12,7 +12,7 @@ from xtreemos.errors import XosError
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
-from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.model import Capability, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.expired_sessions import ExpiredSessions
@@ -231,10 +231,11 @@ class Worker:
 
     async def _delete(self, osd: str, inos: list[int]) -> None:
         try:
+            proof = self._proof()
             await self.core.leasing.ordered(None)  # nothing is deleted whose end is not on the disk
             for start in range(0, len(inos), DELETE_BATCH):
                 batch = tuple(inos[start : start + DELETE_BATCH])
-                await self._osds.delete(osd, batch, max(map(self.core.state.garbage_width, batch)))
+                await self._osds.delete(osd, batch, max(map(self.core.state.garbage_width, batch)), proof)
                 self.core.execute(do.Deleted(osd, batch))
             self._patience.answered(osd)
         except XosError as error:
@@ -242,6 +243,17 @@ class Worker:
                 log.warning("objects on %s cannot be deleted yet: %s", osd, error)
         finally:
             self._deleting.discard(osd)
+
+    def _proof(self) -> bytes:
+        """Return a capability that opens nothing. By its epoch an older copy of the store will know that it has missed a deletion."""
+        core = self.core
+        try:
+            epoch = core.leasing.new_epoch()
+            core.execute(do.Epochs(0, given=epoch))
+        except FsError as error:  # the disk is full, and deleting must go on
+            log.debug("files are deleted without a proof: %s", error)
+            return b""
+        return core.signer.capability(Capability(core.vo, core.group, "", "", 0, "r", epoch, 0, 0, 0))
 
     def _purge(self) -> None:
         for row in self.core.gone_volumes():

@@ -34,6 +34,7 @@ from xtreemos.xtreemfs.osd.snapshot_blocks import FOLDER
 from xtreemos.xtreemfs.osd.snapshot_gc import SnapshotCollector
 from xtreemos.xtreemfs.osd.space import Space
 from xtreemos.xtreemfs.osd.store import Store
+from xtreemos.xtreemfs.osd.witness import Witness
 from xtreemos.xtreemfs.protocol.calls import message_of, parts_of
 from xtreemos.xtreemfs.protocol.messages import OsdScrub
 from xtreemos.xtreemfs.protocol.repair import OsdDrain
@@ -79,9 +80,10 @@ class Server:
         lending = PassthroughDescriptors(self.store)
         self.audit = Audit(options.audit or self._disks.writable() / "audit.jsonl")
         judged = self._judged = Judged(boot, options.socket.with_suffix(".judged"), int(directory.now()))
+        self._witness = Witness(self._disks.writable())
         self.service = Service(
             self.store, lending, directory, self.audit, single=not options.listen, now=directory.now, since=self._disks.since, judged=judged,
-            status=self._status,
+            status=self._status, witness=self._witness,
         )  # fmt: skip
         self._doors = Listeners(directory, self.audit, socket=options.socket, listen=options.listen, credential=options.credential)
         identity = self._doors.identity if self._doors.has_identity else None
@@ -108,6 +110,7 @@ class Server:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keeper.run(), name="keeper")
             tasks.create_task(SnapshotCollector(self.store, self._directory).run(), name="thinning")
+            tasks.create_task(self._witness.run(), name="witness")
             tasks.create_task(self._beats(), name="beats")
             tasks.create_task(self._doors.follow_credential(), name="credential")
 
@@ -116,6 +119,7 @@ class Server:
         await self._doors.close()
         await self.copying.close()
         await self.service.close()
+        await self._witness.save()
         await self.store.close()
         self._disks.close()
         try:

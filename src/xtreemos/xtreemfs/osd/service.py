@@ -38,6 +38,7 @@ from xtreemos.xtreemfs.osd.records import PACKED_BYTES, Record
 from xtreemos.xtreemfs.osd.shared_memory import ShownMemory
 from xtreemos.xtreemfs.osd.snapshot_blocks import Spoils
 from xtreemos.xtreemfs.osd.store import ANYBODY, Check, Ranges, Store
+from xtreemos.xtreemfs.osd.witness import Witness, state_of
 from xtreemos.xtreemfs.protocol.async_metadata import BATCH_BYTES_MAX, OsdReads
 from xtreemos.xtreemfs.protocol.calls import message_of, parts_of
 from xtreemos.xtreemfs.protocol.messages import (
@@ -61,6 +62,7 @@ from xtreemos.xtreemfs.protocol.messages import (
     Rights,
 )
 from xtreemos.xtreemfs.protocol.repair import COPIER
+from xtreemos.xtreemfs.protocol.replicas import AskColumn, AskProofs, ColumnState
 from xtreemos.xtreemfs.protocol.replicas import Judged as OsdJudged
 
 log = logging.getLogger(__name__)
@@ -87,11 +89,12 @@ class Service:
 
     def __init__(
         self, store: Store, lending: PassthroughDescriptors, directory: Directory, audit: Audit, *, single: bool, now: Callable[[], float], since: int = 1,
-        judged: Judged | None = None, status: Callable[[], dict[str, Any]] = dict,
+        judged: Judged | None = None, status: Callable[[], dict[str, Any]] = dict, witness: Witness | None = None,
     ) -> None:
         self._store = store
         self._since = since
         self._judged = judged or Judged(store.boot, None, int(now()))
+        self._witness = witness or Witness()
         self._lending = lending
         self._early = EarlySyncs(store)
         self._shown = ShownMemory()
@@ -127,6 +130,8 @@ class Service:
         if has_other_keys:
             self._verifier.forget()
         has_other_volumes = bool(state.heads) and state.volumes is not self._volumes
+        if state.volumes is not self._volumes:
+            self._witness.note_volumes(state.volumes.values())
         self._mrcs, self._volumes = state.mrcs, state.volumes
         if has_other_keys or has_other_volumes:
             self._told.set()
@@ -160,6 +165,8 @@ class Service:
             "osd.delete": self._delete,
             "osd.judged": self._note_judged,
             "osd.oldblocks": self._old_blocks,
+            "osd.proofs": self._proofs,
+            "osd.column": self._column,
             "osd.status": self._status,
         }
         return {name: self._guarded(name, handler) for name, handler in table.items()}
@@ -230,6 +237,8 @@ class Service:
             if not self._late.is_repeat(capability.mrc, time.monotonic()):
                 log.warning("%s of %s is refused: %s", call.method, call.caller, error.line())
             raise
+        if write and not ino:
+            self._witness.note(capability, record)
         return capability
 
     def _judge_read(self, call: ServerCall, rights: Rights, column: int) -> tuple[Key, Check, int]:
@@ -247,7 +256,8 @@ class Service:
     def require_snapshot(self, ino: int, snapshot: int) -> None:
         """Raise FsError(ESTALE) if a snapshot of a file's volume is known to be removed."""
         record = self._directory.state.volume_by_id(volume_of(ino))
-        if record is not None and snapshot <= record.snapshots_until and snapshot not in {row.number for row in record.snapshots}:
+        is_unlisted = record is not None and snapshot <= record.snapshots_until and snapshot not in {row.number for row in record.snapshots}
+        if is_unlisted or self._witness.is_removed(volume_of(ino), snapshot):
             raise FsError(errno.ESTALE, "that snapshot was removed")
 
     def _check(self, capability: Capability, column: int, *, write: bool, anew: bool = False) -> Check:
@@ -519,6 +529,20 @@ class Service:
             found += await self._store.thread(shelf.past.taken_by_volume)
         return [row for row in found.items() if not site or self.authority.site_of(make_ino(row[0], 1)) == site]
 
+    async def _proofs(self, call: ServerCall) -> list[bytes]:
+        message = message_of(call.params, AskProofs)
+        site, record = self.only_mrc(call.caller, ()), self._directory.state.mrcs.get(message.mrc)
+        if site and (record is None or record.site != site):
+            raise CapabilityRefused(f"{message.mrc[:64]} is no metadata server of site {site}")
+        return self._witness.proofs(message.mrc)
+
+    async def _column(self, call: ServerCall) -> ColumnState:
+        message = message_of(call.params, AskColumn)
+        self.only_mrc(call.caller, (message.ino,))
+        if not 0 <= message.column < WIDTH_MAX:
+            raise HostileRequest(f"there is no column {message.column}")
+        return await state_of(self._store, Key(message.ino, message.column))
+
     async def _note_judged(self, call: ServerCall) -> None:
         message = message_of(call.params, OsdJudged)
         self.only_mrc(call.caller, ())
@@ -546,6 +570,8 @@ class Service:
             raise HostileRequest(f"more than {INOS_MAX} files in one call")
         if not 0 < message.width <= WIDTH_MAX:
             raise HostileRequest(f"no file has {message.width} columns")
+        if message.proof:
+            self._witness.note(self._verifier.capability(message.proof), message.proof)
         await self._store.delete(message.inos, message.width)
         self.removed.set()
 

@@ -993,6 +993,8 @@ class OsdDelete(Message, frozen=True, array_like=True):
     inos: tuple[int, ...]
     width: int = WIDTH_MAX
     """None of them ever had a column with this number or a larger one, so these need not be looked for."""
+    proof: bytes = b""
+    """A capability that opens nothing, with a new epoch. The OSD keeps it for `osd.proofs`."""
 
 
 class OsdStatus(Message, frozen=True, array_like=True):

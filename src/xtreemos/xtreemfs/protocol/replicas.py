@@ -88,3 +88,31 @@ class ReplicationFactor(Message, frozen=True, array_like=True):
     who: Who
     ino: int
     copies: int = -1
+
+
+PROOFS_MAX = 32
+
+
+class AskProofs(Message, frozen=True, array_like=True):
+    """`osd.proofs` (MRC) -> at most `PROOFS_MAX` signed capabilities of this MRC: the newest under which files were changed or deleted."""
+
+    mrc: str
+
+
+class AskColumn(Message, frozen=True, array_like=True):
+    """`osd.column` (MRC) -> `ColumnState`."""
+
+    ino: int
+    column: int
+
+
+class ColumnState(Message, frozen=True, array_like=True):
+    """What an OSD has of a column. It is `unknown` if it cannot be opened, or may be on a missing disk."""
+
+    state: Literal["there", "absent", "unknown"]
+    length: Annotated[int, msgspec.Meta(ge=0)] = 0
+    blocks: Annotated[int, msgspec.Meta(ge=0)] = 0
+    epoch: int = 0
+    """Of its last writer."""
+    layout_version: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
+    """Capabilities of older layouts are refused."""

@@ -402,3 +402,31 @@ def test_a_lost_layout_is_found_again_with_its_current_copies():
     mend(world, look(world, rows))
     assert [replica.osds for replica in world.state.cold(ino).layout.replicas] == [("n1",), ("n2",)]
     assert world.state.writers_of(ino) == [""], "the object servers say whether they are alike"
+
+
+def test_a_file_that_was_cut_after_the_store_was_copied_is_listed_and_gets_its_length(world):
+    ino, rows = ino_of(world), whole(world)
+    rows["n2"][0] = there(ino, 1, MIB)
+    (found,) = look(world, rows)
+    assert f"{6 * MIB} bytes, and its object servers have only {5 * MIB}" in found.text
+    assert [one.problem for one in look(world, rows, damaged=[("n2", ino, 1)])] == [None], "damage is not made into a shorter file"
+    mend(world, [found])
+    assert (world.ino(ino).size, look(world, rows), rules.check(world.kv)) == (5 * MIB, [], [])
+
+
+def test_a_hole_at_the_end_is_no_cut(world):
+    ino = ino_of(world)
+    assert look(world, {"n1": [there(ino, 0, OBJECT, taken=100 * 512)], "n2": [there(ino, 1, MIB)]}) == []
+
+
+def test_a_file_that_was_deleted_after_the_store_was_copied_is_listed_and_one_that_has_moved_is_found(world):
+    ino = ino_of(world)
+    world.run(do.CatchUp(ino, 0, -1, 0, 0, is_lost=True))
+    (found,) = look(world, {"n1": [], "n2": []})
+    assert ("was deleted or replaced" in found.text, found.mends) == (True, "")
+    rows = {"n1": [], "n2": [], "n3": [there(ino, 0, OBJECT)], "n4": [there(ino, 1, MIB)]}
+    assert [one.problem for one in look(world, rows, silent=["n5"])] == [None]
+    mend(world, look(world, rows))
+    layout = world.state.cold(ino).layout
+    assert (world.ino(ino).size, layout.replicas, layout.version > LAYOUT.version) == (5 * MIB, (Replica(("n3", "n4")),), True)
+    assert look(world, rows) == rules.check(world.kv) == []

@@ -17,19 +17,21 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.xtreemfs.model import NUMBER_BITS, SUM_BYTES, WIDTH_MAX, Layout, Replica, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import NUMBER_BITS, STORED_BYTES, SUM_BYTES, WIDTH_MAX, Layout, Replica, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.mrc.fsck.picture import Picture, Problem, Repair
 from xtreemos.xtreemfs.mrc.fsck.rows import ask_size
 from xtreemos.xtreemfs.mrc.fsck.rules import find_home
-from xtreemos.xtreemfs.mrc.machine import ahead, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, history, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.copies import strike
-from xtreemos.xtreemfs.mrc.machine.model import ROOT_NUMBER, Inode
+from xtreemos.xtreemfs.mrc.machine.model import LOST, ROOT_NUMBER, Inode
 from xtreemos.xtreemfs.mrc.machine.state import State
 from xtreemos.xtreemfs.mrc.osd_selection import columns_before
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
 LAYOUT_VERSION: Final = 1
+LAYOUTS_LEAP: Final = 1 << 32
+"""Added to the version of a layout whose later versions are forgotten: object servers refuse older ones."""
 PATH_PARTS_MAX: Final = 4096
 Places = set[tuple[str, int, int]]
 """(OSD, ino, column)."""
@@ -99,7 +101,8 @@ def check(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Mapp
     """
     return [
         *_missing(seen, state, columns, volumes),
-        *_grown(seen, state, columns, volumes),
+        *_outlived(seen, state, columns, volumes),
+        *_resized(seen, state, columns, volumes),
         *_strays(seen, state, columns, mrc, volumes),
     ]
 
@@ -120,7 +123,7 @@ def _missing(seen: Picture, state: State, columns: Columns, volumes: Mapping[int
     held = columns.by_file("there", "lost") if seen.bare else {}
     for ino, inode in seen.inodes.items():
         row = seen.volumes.get(ino >> NUMBER_BITS)
-        if not inode.is_file or not (inode.size or ino in seen.bare) or (row is not None and not row.is_own):
+        if not inode.is_file or inode.flags & LOST or not (inode.size or ino in seen.bare) or (row is not None and not row.is_own):
             continue
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         layout = state.cold(ino).layout
@@ -240,16 +243,52 @@ def _settled(seen: Picture, state: State) -> set[int]:
     return seen.inodes.keys() - seen.bare - {ino for ino, _client, _row in state.writers()}
 
 
-def _grown(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
-    """Files with more bytes than their inodes say: they grew after this store was copied."""
+def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
+    """Files whose data has left their object servers after this store was copied (`mrc.restore`): it was deleted, or moved to others."""
+    inodes = [inode for inode in seen.inodes.values() if inode.flags & LOST]
+    there = columns.by_file() if inodes else {}
+    for inode in inodes:
+        ino, layout = inode.ino, state.cold(inode.ino).layout
+        name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
+        best = {column: max(rows, key=lambda row: row[1].length) for column, rows in there.get(ino, {}).items()}
+        if columns.silent or any(row.length < 0 for _osd, row in best.values()):
+            yield Finding(f"{name}: its data is not where this older metadata has it", ino, "it is looked for when all object servers answer")
+        elif layout is None or not best:
+            yield Finding(f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version", ino)
+        else:
+            osds = tuple(best.get(column, best[min(best)])[0] for column in range(len(layout.replicas[0].osds)))
+            layout = msgspec.structs.replace(layout, version=layout.version + LAYOUTS_LEAP, replicas=(Replica(osds),))
+            text = f"{name}: it was moved to {', '.join(osds)} after the backup of this metadata"
+            yield Finding(text, ino, "that is written down", Problem(text, partial(_take_over, ino=ino, layout=layout, rows=best)))
+
+
+def _take_over(state: State, ino: int, layout: Layout, rows: Mapping[int, tuple[str, ColumnRow]]) -> None:
+    """Give a file one replica and the size that its columns explain."""
+    for osd in state.cold(ino).struck:
+        state.put_struck(osd, ino, None)
+    state.put_cold(ino, layout=layout)
+    inode, width = state.inode(ino), len(layout.replicas[0].osds)
+    inode.flags &= ~LOST
+    state.put_inode(inode)
+    size = layout.size_from_columns(tuple(rows[column][1].length if column in rows else 0 for column in range(width)))
+    _resize(state, ino, size, sum(row.taken_bytes for _osd, row in rows.values()) // 512)
+
+
+def _resize(state: State, ino: int, size: int, blocks: int) -> None:
+    history.catch_up(state, do.CatchUp(ino, state.inode(ino).ctime_ns, size, blocks, 0, is_lost=False))
+
+
+def _resized(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
+    """Files with more or fewer bytes than their inodes say: they were written after this store was copied, and the MRC has not noticed."""
+    there = columns.by_file()
     lengths = {
         (osd, row.ino, row.column): row.length
-        for osd, rows in columns.rows.items() for row in rows if row.state == "there" and row.length
+        for osd, rows in columns.rows.items() for row in rows if row.state == "there"
     }  # fmt: skip
     for ino in sorted(_settled(seen, state) & {ino for _osd, ino, _column in lengths}):
         layout, size = state.cold(ino).layout, seen.inodes[ino].size
         row = seen.volumes.get(ino >> NUMBER_BITS)
-        if layout is None or (row is not None and not row.is_own):
+        if layout is None or seen.inodes[ino].flags & LOST or (row is not None and not row.is_own):
             continue
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         unsure = sorted(
@@ -272,6 +311,22 @@ def _grown(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, 
         if held > size:
             text = f"{name}: {size} bytes, and its object servers have {held}"
             yield Finding(text, ino, "it is as long as they say", Problem(text, partial(ask_size, ino=ino)))
+        elif held < size and (blocks := _blocks_if_cut(seen.inodes[ino], layout, held, there[ino], columns)) is not None:
+            text = f"{name}: {size} bytes, and its object servers have only {held}"
+            yield Finding(text, ino, "it is as long as they say", Problem(text, partial(_resize, ino=ino, size=held, blocks=blocks)))
+
+
+def _blocks_if_cut(inode: Inode, layout: Layout, held: int, rows: Held, columns: Columns) -> int | None:
+    """Return the blocks of a file that was cut to `held` bytes. None: its end may be a hole, or a column is not known to be intact."""
+    taken = []
+    for replica in layout.replicas:
+        found = [dict(rows.get(column, ())).get(osd) for column, osd in enumerate(replica.osds)]
+        for column, (osd, row) in enumerate(zip(replica.osds, found, strict=True)):
+            if (osd, inode.ino, column) in columns.damaged or (row is None and layout.column_bytes(inode.size, column)):
+                return None
+        taken.append(sum(row.taken_bytes for row in found if row is not None) // 512)
+    is_in_last_block = (layout.stored(inode.size) - layout.stored(held)) < STORED_BYTES and inode.blocks
+    return max(taken) if is_in_last_block or max(taken) < inode.blocks else None
 
 
 def path_of(ino: int, seen: Picture, volumes: Mapping[int, VolumeRecord]) -> str:

@@ -181,7 +181,7 @@ class Following:
             trail.eras if trail else (),
             self._place,
             schema.FORMAT.decode(),
-            (schema.MOVES.decode(), schema.ENCRYPTION.decode()),
+            tuple(later.decode() for later in schema.LATER[1:]),
         )
         try:
             call = peer.open("mrc.follow", calls.params(message))

@@ -161,6 +161,10 @@ class Shipping:
         """See `journal.Copies`."""
         return self._without(schema.ENCRYPTION)
 
+    def without_owners(self) -> list[str]:
+        """See `journal.Copies`."""
+        return self._without(schema.OWNERS)
+
     def _without(self, later: bytes) -> list[str]:
         return sorted(node for node in {*self._readers, *self._machine.standbys} if later.decode() not in self._later.get(node, ()))
 
@@ -176,7 +180,8 @@ class Shipping:
         if call.caller.kind != "local" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
             raise PermissionRefused("only core nodes keep copies of names, or the heads of a site for its own volumes")
         is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
-        needed = {schema.MOVES: self._store.has_moves, schema.ENCRYPTION: self._store.has_encryption}
+        store = self._store
+        needed = {schema.MOVES: store.has_moves, schema.ENCRYPTION: store.has_encryption, schema.OWNERS: store.has_owners}
         is_too_old = not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest)
         if is_too_old or any(is_needed and later.decode() not in m.later for later, is_needed in needed.items()):
             raise TryLater("the two metadata servers are of different versions", "upgrade both machines")

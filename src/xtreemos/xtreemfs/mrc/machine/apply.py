@@ -13,6 +13,7 @@ from xtreemos.xtreemfs.mrc.machine import (
     ahead,
     attributes,
     copies,
+    history,
     names,
     placements,
     quota,
@@ -69,6 +70,8 @@ _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     do.Copied: repairs.copied,
     do.Emptied: repairs.emptied,
     do.ReplaceKept: repairs.replace_kept,
+    do.Restored: history.restored,
+    do.CatchUp: history.catch_up,
 }
 
 
@@ -117,6 +120,8 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
 
 def format_for(command: do.Command) -> bytes:
     """Return the format that a command needs for which `commands.needs_newest` holds."""
+    if do.is_of_owners(command):
+        return schema.OWNERS
     return schema.ENCRYPTION if do.is_of_encryption(command) else schema.MOVES if do.is_of_move(command) else schema.FORMAT
 
 

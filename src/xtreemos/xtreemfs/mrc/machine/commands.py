@@ -184,6 +184,8 @@ class Epochs(Command, frozen=True, array_like=True, tag=14):
     """Epochs below `below` may be given from now on without a word in the log."""
 
     below: int
+    given: int = 0
+    """An epoch that goes to object servers without a writer, see `schema.GIVEN`. Releases before 0.6 skip this field."""
 
 
 class Principals(Command, frozen=True, array_like=True, tag=15):
@@ -461,6 +463,28 @@ class DropRows(Command, frozen=True, array_like=True, tag=56):
     keys: int
 
 
+class Restored(Command, frozen=True, array_like=True, tag=57):
+    """An object server has proved that epochs of this gap were given (`history`). None: all files have been compared since."""
+
+    gap: tuple[int, int] | None
+
+
+class CatchUp(Command, frozen=True, array_like=True, tag=58):
+    """Take over what has happened to a file's data since this store was copied. A `size` of -1: it was not written."""
+
+    ino: int
+    now_ns: int
+    size: int
+    blocks: int
+    layout_version: int
+    is_lost: bool
+
+
+def is_of_owners(command: Command) -> bool:
+    """Tell whether a command needs the format `schema.OWNERS`."""
+    return isinstance(command, Restored | CatchUp)
+
+
 def is_of_move(command: Command) -> bool:
     """Tell whether a command needs the format `schema.MOVES`."""
     return isinstance(command, SetVolume | PutRows | DropRows)
@@ -491,7 +515,7 @@ AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | SetAccount | Ahead | Begin | Synced
     | Strike | SetCopies | SetReplicationFactor | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks | SetReaders
-    | SetVolume | PutRows | DropRows
+    | SetVolume | PutRows | DropRows | Restored | CatchUp
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

@@ -12,7 +12,7 @@ import msgspec
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.model import FIRST_COOKIE, FIRST_PRINCIPAL, NUMBER_BITS, Era, make_ino
-from xtreemos.xtreemfs.mrc.machine import ahead, checkpoint_locks, past, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, checkpoint_locks, history, past, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import (
     DIRECTORY_BYTES,
@@ -274,6 +274,7 @@ def epochs(state: State, c: do.Epochs) -> None:
     """See `commands.Epochs`."""
     held = schema.unpack64(state.kv.get(schema.EPOCH) or bytes(8))
     state.kv.put(schema.EPOCH, schema.pack64(max(held, c.below)))
+    state.note_given(c.given)
 
 
 def begin(state: State, c: do.Begin) -> None:
@@ -281,7 +282,10 @@ def begin(state: State, c: do.Begin) -> None:
     eras = (*schema.to_eras(state.kv.get(schema.ERAS)), Era(c.term, c.now_ms, state.seq))
     state.kv.put(schema.ERAS, msgspec.msgpack.encode(eras[-ERAS_MAX:]))
     age_ms = max(0, c.now_ms - BORN_S * 1000)
-    epochs(state, do.Epochs(age_ms * EPOCHS_A_SECOND // 1000))
+    before, clock = schema.unpack64(state.kv.get(schema.EPOCH) or bytes(8)), age_ms * EPOCHS_A_SECOND // 1000
+    epochs(state, do.Epochs(clock))
+    if before:  # else the store is new
+        history.note_start(state, before, max(before, clock))
     least = min(age_ms * NUMBERS_A_SECOND // 1000, 1 << (NUMBER_BITS - 1))
     for key, value in list(state.scan_all(*schema.prefix_range(schema.COUNTER))):
         if len(value) == len(schema.pack64(0)):  # a damaged one is for fsck

@@ -46,7 +46,7 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import past, placements, quota, replies, schema
 from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine.apply import Outcome
-from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode, Reply, Volume
+from xtreemos.xtreemfs.mrc.machine.model import LOST, READ, SEARCH, WRITE, Cred, Inode, Reply, Volume
 from xtreemos.xtreemfs.mrc.machine.state import State
 from xtreemos.xtreemfs.mrc.osd_selection import columns_since, keeps_snapshots, then
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
@@ -88,6 +88,10 @@ _PROOF_END: Final = Struct(">I")  # of what a proof says (see `Core.reopen`): un
 _PROOF_USER: Final = Struct(
     ">IB"
 )  # and each user by whom an inode is open, with their rights. Mounts have room for two (`client.ledger`)
+
+
+async def _at_once(_ino: int) -> None:
+    return
 
 
 class Core:
@@ -157,6 +161,10 @@ class Core:
         """Volume -> the last epoch that was given before it got a quota, or lost an allowed machine."""
         self.before_growth: list[Callable[[int, int], Awaitable[None]]] = []
         """Awaited with an inode and its wanted length before quotas are checked for that length."""
+        self.before_use: Callable[[int], Awaitable[None]] = _at_once
+        """Awaited with an inode before its size or its replicas are relied on; it may raise FsError. See `mrc.restore`."""
+        self.is_uncompared: Callable[[int], bool] = lambda _ino: False
+        """Tells whether `before_use` may change a file, so that its attributes must not be cached."""
         self.on_read: list[Callable[[int, str], None]] = []
         """Called with a volume and a node that gets the right to read one of its files."""
         self.rounds = Rounds()
@@ -366,7 +374,7 @@ class Core:
         """Return a grant with capability and layout, as far as `rights` go. Unless they were `checked` just now, the capability ends as the last one did."""
         level = max(given.level, given.shared)
         capability = key = b""
-        if layout is not None and inode.is_file and rights and level:
+        if layout is not None and inode.is_file and rights and level and not inode.flags & LOST:
             mode, now_s = "w" if rights & WRITE and level == Level.WRITE else "r", int(self.directory.now())
             if self.roster.is_scoped:
                 self.roster.follow(layout.osds)
@@ -491,7 +499,7 @@ class Core:
 
     def glance(self, client: str, ino: int) -> Given:
         """Return what a client holds of an inode that it has looked at. Of the folder of snapshots nothing is ever held: it asks each time."""
-        if not ino & _NUMBER:
+        if not ino & _NUMBER or (self.is_uncompared(ino) and not self.leasing.table.has(client, ino)):
             return Given(ino, Level.NONE, cache=False)
         return self.leasing.table.glance(client, ino, self.leasing.now_s())
 

@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.mrc import osd_selection
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine import views
-from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode, Name, Reply
+from xtreemos.xtreemfs.mrc.machine.model import LOST, READ, SEARCH, WRITE, Cred, Inode, Name, Reply
 from xtreemos.xtreemfs.mrc.machine.names import EXCHANGE, Moved
 from xtreemos.xtreemfs.mrc.methods.changes import Changing
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -80,6 +80,10 @@ class Files(Changing):
         await core.settle(client, m.dir)
         state = core.state
         folder, inode = views.lookup(state, core.cred(call, m.who, m.dir), m.dir, m.name)
+        if inode is not None and core.is_uncompared(inode.ino):
+            await _compare(core, inode.ino)
+            await core.settle(client, m.dir)
+            folder, inode = views.lookup(state, core.cred(call, m.who, m.dir), m.dir, m.name)
         leases = core.leasing.table
         held = core.glance(client, m.dir)
         named = held.level > Level.NONE and m.name != b".." and leases.name_free(client, m.dir, m.name)
@@ -100,6 +104,8 @@ class Files(Changing):
         if inode.is_dir:
             return await core.folder(call, client, cred, m.ino)
         node = core.node_of(call)
+        if not await _compare(core, m.ino):
+            return await core.leasing.ordered(core.grant(core.state.inode(m.ino), Given(m.ino, Level.NONE, cache=False)), call)
 
         def execute(allowed: Allowed) -> Plan:
             found = core.state.inode(m.ino)
@@ -169,7 +175,7 @@ class Files(Changing):
             if not attr.is_file or attr.size > file_bytes or length > room or attr.ino in core.leasing.unfenced:
                 continue
             inode, given = core.state.inode(attr.ino), core.leasing.table.held(client, attr.ino)
-            if given.level == Level.READ and machine_rights.may(inode, cred, READ):
+            if given.level == Level.READ and machine_rights.may(inode, cred, READ) and not inode.flags & LOST:
                 room -= length
                 core.allow_user(client, cred, inode, READ)
                 yield core.open_grant(
@@ -276,7 +282,7 @@ class Files(Changing):
         ino = inode.ino
 
         def finish(given: Any) -> p.Made:
-            seen = core.leasing.table.glance(client, ino, core.leasing.now_s())
+            seen = core.glance(client, ino)
             grant = core.grant(inode, seen, link=link)
             return p.Made(_named(grant, given[0].level > 0), folder.attr(), True, given[0].cache)
 
@@ -439,14 +445,22 @@ class Files(Changing):
         return inode is not None and inode.entries > 0 and self._core.leasing.table.is_settled(client, inode.ino)
 
 
+async def _compare(core: Core, ino: int) -> bool:
+    """As `Core.before_use`, but tell whether it has worked: a file that cannot be opened can still be listed and removed."""
+    try:
+        await core.before_use(ino)
+    except FsError:
+        return False
+    return True
+
+
 def listing_of(core: Core, client: str, folder: Inode, page: views.Page, *, with_attrs: bool) -> p.Listing:
     """Return a page of a directory as an answer, and grant READ on the directory and on the entries that come with attributes."""
-    now = core.leasing.now_s()
     held = core.glance(client, folder.ino)
     entries: list[p.ListedEntry] = []
     size = 0
     for name, row in page.rows:
-        entry = _listed(core, client, name, row, now) if with_attrs else p.ListedEntry(name, row.cookie, row.ino, row.type << 12)
+        entry = _listed(core, client, name, row) if with_attrs else p.ListedEntry(name, row.cookie, row.ino, row.type << 12)
         entries.append(entry)
         size += len(name) + len(entry.link) + 128
         if size > LISTING_BYTES:
@@ -455,10 +469,10 @@ def listing_of(core: Core, client: str, folder: Inode, page: views.Page, *, with
     return p.Listing(tuple(entries), end, int(held.level), folder.parent, held.cache, folder.attr(), folder.cookie)
 
 
-def _listed(core: Core, client: str, name: bytes, row: Name, now_s: float) -> p.ListedEntry:
+def _listed(core: Core, client: str, name: bytes, row: Name) -> p.ListedEntry:
     state = core.state
     inode = state.inode(row.ino)
-    given = core.leasing.table.glance(client, row.ino, now_s)
+    given = core.glance(client, row.ino)
     link = state.cold(row.ino).link if stat.S_ISLNK(inode.mode) else b""
     attr = inode.attr() if given.level and given.cache else None
     return p.ListedEntry(name, row.cookie, row.ino, inode.mode, attr, link)

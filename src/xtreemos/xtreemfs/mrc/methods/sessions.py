@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.mrc.executed import FILES_MAX
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine import schema, views
-from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode
+from xtreemos.xtreemfs.mrc.machine.model import LOST, READ, SEARCH, WRITE, Cred, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.moving.arrival import Arrivals
 from xtreemos.xtreemfs.mrc.reply_queue import Allowed, Plan
@@ -310,6 +310,9 @@ class Opening:
             return await core.folder(call, client, cred, m.ino)
         alone = m.level >= Level.WRITE and inode.is_file
         self._check_resumption(client, m)
+        await core.before_use(m.ino)
+        if (m.mode or m.truncate) and core.state.inode(m.ino).flags & LOST:
+            raise FsError(errno.EIO, "the file's data was deleted or moved after the backup of its metadata", "see `xos fs fsck`")
         if alone:
             await core.wait_unpaused(client, m.ino)
         if alone and m.mode:

@@ -19,6 +19,7 @@ from xtreemos.xtreemfs.model import OSD_SILENT_S, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import placements
+from xtreemos.xtreemfs.mrc.machine.model import LOST
 from xtreemos.xtreemfs.mrc.machine.placements import File, Placement
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
@@ -430,7 +431,7 @@ class Repairing:
                 for ino, row in rows:
                     if (file := self._copier.find(ino)) is None or ino in self._running or ino == self._moved:
                         continue
-                    if not self._is_needed(file, osd):
+                    if not (self._is_needed(file, osd) or self._core.is_uncompared(ino) or file.inode.flags & LOST):
                         files.append((ino, row.width, file.layout.version))
                         if row.digests:  # a crash may leave the column without its snapshots
                             self._core.execute(do.Strike((osd,), (ino,)))

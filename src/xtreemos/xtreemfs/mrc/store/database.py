@@ -331,6 +331,11 @@ class Store:
         """Whether the store has, or had, an encrypted volume."""
         return apply.has_format(self.kv, schema.ENCRYPTION)
 
+    @property
+    def has_owners(self) -> bool:
+        """Whether the store has commands that only servers of the format `schema.OWNERS` understand."""
+        return apply.has_format(self.kv, schema.OWNERS)
+
     def watch_by(self, watch: Watch | None) -> None:
         """Show each command to `watch` before it takes effect; None ends that."""
         self._watch = watch

@@ -49,6 +49,9 @@ class Copies(Protocol):
     def without_encryption(self) -> list[str]:
         """Return the nodes among them that are not known to understand `schema.ENCRYPTION`."""
 
+    def without_owners(self) -> list[str]:
+        """Return the nodes among them that are not known to understand `schema.OWNERS`."""
+
 
 class Journal:
     """See the module. `on_broken` is called once with the error when the disk fails: the process must end then."""
@@ -84,6 +87,8 @@ class Journal:
                 self.require_moves()
             if do.is_of_encryption(command):
                 self.require_encryption()
+            if do.is_of_owners(command):
+                self.require_owners()
         try:
             outcome = self.store.execute(command)
         except XosError as error:
@@ -110,6 +115,11 @@ class Journal:
             raise TryLater(
                 f"nodes that cannot encrypt volumes keep this metadata: {', '.join(nodes)}", "upgrade or start them first"
             )
+
+    def require_owners(self) -> None:
+        """Raise TryLater while a server follows this log that would not understand the commands of `schema.OWNERS`."""
+        if self.copies is not None and not self.store.has_owners and (nodes := self.copies.without_owners()):
+            raise TryLater(f"nodes before release 0.6 keep this metadata: {', '.join(nodes)}", "upgrade or start them first")
 
     @property
     def has_outdated_copies(self) -> bool:

@@ -1,0 +1,210 @@
+"""Notices that the store is an older copy, and brings its files up to date with the object servers.
+
+After each start every object server is asked for the newest capabilities that it has seen (`osd.witness`). One that we have signed with an
+epoch that the store has skipped (`machine.history`) proves a restore, however the store was put back. From then on each file is compared
+with its columns before anybody gets it, and all others in the background.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from xtreemos.errors import XosError
+from xtreemos.xtreemfs.auth.capability import Verifier, is_before
+from xtreemos.xtreemfs.errors import CapabilityRefused, FsError
+from xtreemos.xtreemfs.lease import table_model as table
+from xtreemos.xtreemfs.model import Layout, volume_of
+from xtreemos.xtreemfs.mrc.background import background_tasks
+from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import history
+from xtreemos.xtreemfs.mrc.machine.model import LOST, Inode
+from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
+from xtreemos.xtreemfs.mrc.restore.verdict import Verdict, judge
+from xtreemos.xtreemfs.protocol.replicas import ColumnState
+
+log = logging.getLogger(__name__)
+
+TURN_S: Final = 0.5
+ANSWER_S: Final = 1.0
+"""After a start, a file waits this long for the first answer of its object servers."""
+AGAIN_S: Final = 5.0
+BATCH: Final = 32
+
+
+class Restore:
+    """See the module. `is_takeover`: a standby has all that was acknowledged, so no file waits for the first answers."""
+
+    def __init__(self, core: Core, osds: Osds, *, is_takeover: bool) -> None:
+        self._core, self._osds, self._is_takeover = core, osds, is_takeover
+        self._verifier = Verifier(core.vo, lambda mrc: (core.signer.public,) if mrc == core.group else ())
+        self._forgotten = history.read(core.journal.store.kv).forgotten
+        self._began_ns = time.time_ns()
+        self._written = {ino for ino, _client, _row in core.state.writers()}
+        self._heard: set[str] = set()
+        self._asking: dict[str, tuple[asyncio.Task[None], float]] = {}
+        """Object server -> the question that is under way, and until when files wait for it."""
+        self._unheard: set[str] = set(core.roster.followed)
+        self._backoff = OsdBackoff()
+        self._silent: dict[str, float] = {}
+        """Object server -> when it has failed to describe a column."""
+        self._compared: set[int] = set()
+        self._counts = Counter[str]()
+        self._tasks = background_tasks()
+        core.roster.watchers.append(lambda osds: self._unheard.update(set(osds) - self._heard))
+        core.before_use = self.before_use
+        core.is_uncompared = self._is_uncompared
+
+    async def run(self) -> None:
+        """Ask and compare, for ever."""
+        try:
+            while True:
+                self._unheard &= self._core.roster.followed - self._heard
+                for osd in self._unheard:
+                    if self._backoff.ready(osd, time.monotonic()):
+                        self._ask(osd)
+                if self._forgotten is not None and not self._core.leasing.table.in_grace:
+                    await self._compare_all()
+                await asyncio.sleep(TURN_S)
+        finally:
+            await self._tasks.close()
+
+    # -- the proof -------------------------------------------------------------------------------------------------------
+
+    def _ask(self, osd: str) -> tuple[asyncio.Task[None], float]:
+        if osd not in self._asking:
+            task = self._tasks.start(self._hear(osd), f"asking {osd} for its newest capabilities")
+            self._asking[osd] = task, time.monotonic() + ANSWER_S
+        return self._asking[osd]
+
+    async def _hear(self, osd: str) -> None:
+        core = self._core
+        try:
+            epochs = list(self._epochs_in(osd, await self._osds.proofs(osd, core.group)))
+            for gap in history.read(core.journal.store.kv).gaps:
+                if any(gap[0] < epoch <= gap[1] for epoch in epochs):
+                    core.execute(do.Restored(gap))
+                    log.warning("this metadata is older than the data on %s, as after a restore; each file is checked", osd)
+                    self._forgotten, self._compared = history.read(core.journal.store.kv).forgotten, set()
+            self._heard.add(osd)
+            self._backoff.answered(osd)
+        except XosError as error:
+            if self._backoff.failed(osd, time.monotonic()):
+                log.info("whether %s has newer data than this metadata is not known yet: %s", osd, error)
+        finally:
+            del self._asking[osd]
+
+    def _epochs_in(self, osd: str, proofs: Iterable[bytes]) -> Iterator[int]:
+        for proof in proofs:
+            try:
+                yield self._verifier.capability(proof).epoch
+            except CapabilityRefused as error:
+                log.info("%s shows a capability that is not ours: %s", osd, error)
+
+    # -- one file --------------------------------------------------------------------------------------------------------
+
+    def _is_uncompared(self, ino: int) -> bool:
+        """Tell whether a file's size may be outdated."""
+        if (self._forgotten is None and (self._is_takeover or not self._unheard)) or (found := self._old_file(ino)) is None:
+            return False
+        waits = (self._asking[osd][1] for osd in found[1].osds & self._asking.keys())
+        return self._forgotten is not None or any(time.monotonic() < until_s for until_s in waits)
+
+    def _old_file(self, ino: int) -> tuple[Inode, Layout] | None:
+        """Return a file that is older than this process, and has not been compared. A snapshot's files do not change."""
+        state = self._core.raw_state
+        inode = None if ino in self._compared else state.find_inode(ino)
+        if inode is None or not inode.is_file or inode.flags & LOST or inode.btime_ns > self._began_ns:
+            return None
+        layout = state.cold(ino).layout
+        return None if layout is None or inode.volume not in self._core.volumes else (inode, layout)
+
+    async def before_use(self, ino: int) -> None:
+        """Return when a file's metadata is not known to be older than its data. FsError(ETIMEDOUT): an object server does not say."""
+        if self._unheard and not self._is_takeover and (found := self._old_file(ino)) is not None:
+            for task, until_s in [self._ask(osd) for osd in (found[1].osds & self._unheard) - self._heard]:
+                if (left_s := until_s - time.monotonic()) > 0:
+                    await asyncio.wait([task], timeout=left_s)
+        while (forgotten := self._forgotten) is not None and (found := self._old_file(ino)) is not None:
+            inode, layout = found
+            replicas = await self._columns(inode, layout)
+            if self._core.leasing.table.has_connected_writer(
+                ino
+            ):  # it has kept its lease since before the backup, and knows better
+                return
+            if self._old_file(ino) == found:
+                self._carry_out(ino, judge(inode, layout, replicas, forgotten, had_writer=ino in self._written))
+
+    async def _columns(self, inode: Inode, layout: Layout) -> list[list[ColumnState]]:
+        records = self._core.directory.state.osds
+        self._core.roster.follow(layout.osds)
+
+        async def state_of(osd: str, column: int) -> ColumnState:
+            if osd not in records:
+                return ColumnState("unknown")
+            if osd in self._silent and time.monotonic() < self._silent[osd] + TURN_S:
+                raise _unanswered(osd)
+            try:
+                found = await self._osds.column(osd, inode.ino, column)
+            except XosError as error:
+                self._silent[osd] = time.monotonic()
+                raise _unanswered(osd) from error
+            is_on_lost_disk = is_before(inode.btime_ns // 10**9, records[osd].since) and layout.column_bytes(inode.size, column)
+            return ColumnState("unknown") if found.state == "absent" and is_on_lost_disk else found
+
+        return [[await state_of(osd, column) for column, osd in enumerate(replica.osds)] for replica in layout.replicas]
+
+    def _carry_out(self, ino: int, verdict: Verdict) -> None:
+        core = self._core
+        if verdict != Verdict():
+            if verdict.outdated:
+                core.execute(do.Strike(verdict.outdated, (ino,)))
+            command = do.CatchUp(ino, time.time_ns(), verdict.size, verdict.blocks, verdict.layout_version, verdict.is_lost)
+            core.execute(command, volume_of(ino))
+            self._counts.update(lost=verdict.is_lost, newer=verdict.size >= 0)
+            core.leasing.feed(table.Vacate((ino,)) if verdict.is_lost else table.Doubt((ino,)))
+        self._compared.add(ino)
+
+    # -- all files -------------------------------------------------------------------------------------------------------
+
+    async def _compare_all(self) -> None:
+        compared, left = self._compared, list[int]()
+        files = self._core.files_at(lambda _placement: True)
+        while batch := list(itertools.islice(files, BATCH)):
+            left += await self._compare(batch)
+        while left and compared is self._compared:
+            await asyncio.sleep(AGAIN_S)
+            again, left = left, []
+            for at in range(0, len(again), BATCH):
+                left += await self._compare(again[at : at + BATCH])
+        if compared is not self._compared:  # another restore was proved meanwhile
+            return
+        try:
+            self._core.execute(do.Restored(None))
+        except FsError as error:  # the disk is full
+            log.info("the end of the comparison is not recorded yet: %s", error)
+            await asyncio.sleep(AGAIN_S)
+            return
+        self._forgotten, self._compared = None, set()
+        newer, lost = self._counts.pop("newer", 0), self._counts.pop("lost", 0)
+        log.warning("all files are compared: %d had newer data, and %d have none any more, which `xos fs fsck` lists", newer, lost)
+
+    async def _compare(self, inos: list[int]) -> list[int]:
+        """Compare some files; return those that have to wait."""
+        found = await asyncio.gather(*map(self.before_use, inos), return_exceptions=True)
+        for outcome in found:
+            if outcome is not None and not isinstance(outcome, XosError):
+                raise outcome
+        return [ino for ino, outcome in zip(inos, found, strict=True) if outcome is not None]
+
+
+def _unanswered(osd: str) -> FsError:
+    text = f"the metadata was restored, and {osd}, which may have newer data of this file, does not answer"
+    return FsError(errno.ETIMEDOUT, text, f"start {osd}, or remove it from the VO")

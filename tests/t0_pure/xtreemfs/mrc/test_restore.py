@@ -1,0 +1,81 @@
+"""A store that is an older copy: which epochs prove it, and what becomes of each file."""
+
+from __future__ import annotations
+
+import stat
+
+import pytest
+
+from kits.mrc import World
+from xtreemos.xtreemfs.model import Capability, Layout, Replica, SnapshotPlace, VolumeRecord
+from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import history, schema
+from xtreemos.xtreemfs.mrc.machine.model import Inode
+from xtreemos.xtreemfs.mrc.machine.volumes import BORN_S, EPOCHS_A_SECOND
+from xtreemos.xtreemfs.mrc.restore.verdict import Verdict, judge
+from xtreemos.xtreemfs.osd.witness import LEAP, Witness
+from xtreemos.xtreemfs.protocol.replicas import ColumnState
+
+FILE = Inode(7, stat.S_IFREG, 1, 0, 0, 900, 2, 0, 0, 0, 0, 0, 1)
+TWO = Layout(3, 1 << 20, (Replica(("a",)), Replica(("b",))))
+OLD, NEW = ColumnState("there", 900, 2, 50, 3), ColumnState("there", 4, 1, 150, 3)
+ABSENT, DROPPED, UNKNOWN = ColumnState("absent"), ColumnState("absent", layout_version=4), ColumnState("unknown")
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "verdict"),
+    [
+        (OLD, OLD, Verdict()),
+        (NEW, NEW, Verdict((), 4, 1)),
+        (OLD, NEW, Verdict(("a",), 4, 1)),
+        (OLD, ColumnState("there", 4, 1, 150, 5), Verdict(("a",), 4, 1, 5)),
+        (ColumnState("there", 10, 1, 50, 3), ColumnState("there", 10, 1, 50, 3), Verdict()),  # a hole at the end
+        (ABSENT, ABSENT, Verdict(is_lost=True)),
+        (DROPPED, ABSENT, Verdict(is_lost=True)),
+        (DROPPED, OLD, Verdict(("a",))),
+        (UNKNOWN, OLD, Verdict()),
+        (UNKNOWN, NEW, Verdict(("a",), 4, 1)),
+        (UNKNOWN, ABSENT, Verdict()),
+    ],
+)
+def test_a_file_follows_its_newest_replica(a, b, verdict):
+    assert judge(FILE, TWO, [[a], [b]], (100, 200), had_writer=False) == verdict
+
+
+def test_a_file_that_was_open_at_the_backup_may_have_changed_under_its_old_epoch():
+    cut = ColumnState("there", 4, 1, 50, 3)
+    assert judge(FILE, TWO, [[cut], [cut]], (100, 200), had_writer=True) == Verdict((), 4, 1)
+
+
+def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():
+    world, first, second = World(), 100 * EPOCHS_A_SECOND, 200 * EPOCHS_A_SECOND
+    world.run(do.Begin((BORN_S + 100) * 1000))
+    world.run(do.Epochs(first + 65536))
+    world.run(do.Writer("c" * 32, world.make("f").ino, first + 5))
+    world.run(do.Epochs(0, given=first + 6))
+    world.run(do.Begin((BORN_S + 200) * 1000))
+    assert history.read(world.kv).gaps[-1] == (first + 6, second)
+    assert world.kv.get(schema.FORMAT_KEY) != schema.OWNERS, "older core nodes can still follow"
+    world.run(do.Restored((first + 6, second)))
+    world.run(do.Begin((BORN_S + 300) * 1000))
+    assert (history.read(world.kv).forgotten, world.kv.get(schema.FORMAT_KEY)) == ((first + 6, second), schema.OWNERS)
+    world.run(do.Restored(None))
+    assert history.read(world.kv).forgotten is None
+
+
+def test_the_proof_of_a_restore_outlasts_writes_under_the_restored_server():
+    witness = Witness()
+    for epoch in (10, 12, 11, 12 + LEAP, 13 + LEAP):
+        witness.note(Capability("vo", "n1", "", "", 1, "w", epoch, 1, 0, 0), b"%d" % epoch)
+    assert (witness.proofs("n1"), witness.proofs("n2")) == ([b"12", b"%d" % (13 + LEAP)], [])
+
+
+def test_a_removed_snapshot_stays_removed_when_an_older_directory_returns():
+    def record(*numbers):
+        places = tuple(SnapshotPlace(number, 50 + number) for number in numbers)
+        return VolumeRecord(name="v", id=9, mrc="n1", owner="alice", snapshots=places, snapshots_until=max(numbers))
+
+    witness = Witness()
+    for numbers in ((1, 2), (2, 3), (1, 2)):
+        witness.note_volumes([record(*numbers)])
+    assert [witness.is_removed(9, number) for number in (1, 2, 3)] == [True, False, False]
