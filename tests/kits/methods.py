@@ -557,6 +557,7 @@ MRC = (
     Row("mrc.rmsnapshot",       "P P + P + + P P P", lambda s: snapshots.RemoveSnapshot(s.who, VOLUME, "none"), then="ENOENT"),
     Row("mrc.rmvol",            "P P + P + + P P P", lambda s: p.RemoveVolume(s.who, VOLUME), then="ENOTEMPTY"),
     Row("mrc.share",            "P P P P P + P P P", lambda s: p.ShareVolume(s.who, VOLUME, "phys", "")),
+    Row("mrc.setowner",         "P P P P P + P P P", lambda s: p.SetOwner(s.who, VOLUME, s.member)),
     Row("mrc.status",           "P P P P P + P P P", lambda s: p.Status(s.who)),
     Row("mrc.onlyat",           "P P P P P + P P P", lambda s: repair.OnlyAt(s.who, "n1")),
     Row("mrc.follow",           "P P P P P P P P +", _follow, then="try-later: different versions"),

@@ -110,7 +110,7 @@ OUTLINES: Final = {
     "xos fs": Outline(
         commands=(
             Section("Copying and mounting", "cp sync import export mount umount stat"),
-            Section("Volumes", "volumes mkvol rmvol volatile quota encryption verify async-metadata events"),
+            Section("Volumes", "volumes mkvol rmvol owner volatile quota encryption verify async-metadata events"),
             Section("Replicas and placement", "replicas disks site home site-replicas"),
             Section("Snapshots and backups", "snapshot snapshots restore backup backups recover rmbackups"),
             Section("Sharing with other VOs", "share unshare accept shares"),

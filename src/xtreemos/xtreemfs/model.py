@@ -463,6 +463,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The sites that have read it since `policy.site_replicas` was set."""
     private: bool = False
     """It was created although the VO's rules refuse its owner a volume, so the owner cannot open it to others (`mrc.automatic`)."""
+    former_owners: tuple[str, ...] = ()
+    """Its earlier owners, the latest last. Their backups of it count as its own."""
     move: Move | None = None
     """Only the directory changes this (`xtreemfs.directory.volume_moves`)."""
 

@@ -23,6 +23,7 @@ from xtreemos.cli.fs import (
     drain,
     encryption,
     health,
+    owner,
     remote,
     replication,
     share,
@@ -43,6 +44,7 @@ app = typer.Typer(help="The grid's files: volumes, quotas, mounts, health.", no_
 _run = context.run
 
 app.add_typer(remote.app)
+app.add_typer(owner.app)
 app.add_typer(share.app)
 app.add_typer(sites.app)
 app.add_typer(async_metadata.app)

@@ -261,7 +261,10 @@ def remove(user: Annotated[str, typer.Argument(metavar="USER", help="The member 
     user, vo = vo_members.member_of(user, vo)
     confirm(f"The sessions and jobs of {user} will end, and unlike a suspension this cannot be undone. Remove {user}?", yes=yes)
     _cda("remove", {"user": user}, vo)
-    print(f"{user} is no longer a member")
+    print(f"{user} is no longer a member", flush=True)
+    from xtreemos.cli.fs.owner import tell_volumes_of
+
+    tell_volumes_of(user, vo)
 
 
 @app.command()

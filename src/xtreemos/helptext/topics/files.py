@@ -91,6 +91,10 @@ _VOLUMES: Final = {
             "As an administrator: encrypt new homes": "xos fs encryption --homes on",
         },
     ),
+    "xos fs owner": Details(
+        Place.LOGIN,
+        {"As an administrator: give bob's volume and his files in it to dave": "xos fs owner results dave --files-of bob"},
+    ),
     "xos fs verify": Details(Place.LOGIN, {"Make nodes of release 0.3 check every read": "xos fs verify results on"}),
     "xos fs async-metadata": Details(
         Place.LOGIN, {"Write each new directory entry to disk at once": "xos fs async-metadata ledger off"}

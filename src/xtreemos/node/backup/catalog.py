@@ -25,6 +25,7 @@ REMOVED: Final = "removed"
 """The name of the empty file in a note of removed volumes."""
 ID_LETTERS: Final = 8
 ORIGIN: Final = re.compile(r"[0-9]{12}-[0-9]{1,12}")
+_FORMER: Final = "former"
 _INCOMPLETE: Final = "incomplete"
 
 
@@ -83,6 +84,11 @@ def manifest_tags(volume: str, files: Summary, at: int, lineage: tuple[str, str]
     return tags if complete else [*tags, _INCOMPLETE]
 
 
+def former_tags(owners: Iterable[str]) -> list[str]:
+    """Return the tags of a manifest that name the earlier owners of its volume."""
+    return [f"{_FORMER}={owner}" for owner in sorted(set(owners))]
+
+
 def removal_tags(volumes: Iterable[str]) -> list[str]:
     """Return the tags of a note that these volumes no longer exist."""
     return [f"{REMOVED}={name}" for name in sorted(volumes)]
@@ -101,12 +107,13 @@ def backups_in(snapshots: Sequence[Snapshot]) -> list[Backup]:
     """Return the backups of which both snapshots exist, the oldest first. Other snapshots are ignored."""
     rows = _by_time(snapshots)
     present = {(row.hostname, tags.get("volume"), row.id[:ID_LETTERS]): row.id for row, tags in rows if "files" not in tags}
+    owners = _latest_owners(rows)
     return [
         Backup(
             id=tags["files"],
             vo=row.hostname,
             volume=tags["volume"],
-            owner=tags.get("owner", ""),
+            owner=owners[row.id],
             origin=tags.get("origin", ""),
             at=int(tags["at"]),
             complete=_INCOMPLETE not in tags,
@@ -119,6 +126,19 @@ def backups_in(snapshots: Sequence[Snapshot]) -> list[Backup]:
         if tags.get("volume") and tags.get("at", "").isdecimal()
         if (files := present.get((row.hostname, tags["volume"], tags.get("files", ""))))
     ]
+
+
+def _latest_owners(rows: Sequence[tuple[Snapshot, dict[str, str]]]) -> dict[str, str]:
+    """Return, by id of a snapshot, the owner that its volume has had last. So a change of owner begins no new lineage."""
+    heirs: dict[tuple[str, ...], str] = {}
+    owners = {}
+    for row, tags in reversed(rows):
+        volume, owner = (row.hostname, tags.get("volume", ""), tags.get("origin", "")), tags.get("owner", "")
+        owners[row.id] = heirs.setdefault((*volume, owner), owner)
+        for tag in row.tags or ():
+            if tag.startswith(f"{_FORMER}="):
+                heirs.setdefault((*volume, tag.partition("=")[2]), owners[row.id])
+    return owners
 
 
 def _number(text: str) -> int:

@@ -118,6 +118,7 @@ class Saving:
         flaws += [f"nodes that do not answer were writing {made.unheard} of its files"] if made.unheard else []
         at = made.made_ns // 10**9
         tags = catalog.manifest_tags(name, summary, at, (volume.owner, origin), complete=not flaws)
+        tags += catalog.former_tags(volume.former_owners)
         self._restic.put(catalog.manifest_name(name), formats.to_json(manifest, manifest.stored_format), host=self._vo, tags=tags)
         if not flaws:
             mount.ask("backup.done", name=name, at=at)

@@ -103,7 +103,9 @@ class BackupService:
         await self._synced()
         records = (row for row in self._client.directory.state.volumes.values() if not row.policy.volatile)
         return [
-            pb.LiveVolume(row.name, row.id, row.owner, row.created_at) for row in records if not row.removed and not row.pending
+            pb.LiveVolume(row.name, row.id, row.owner, row.created_at, row.former_owners)
+            for row in records
+            if not row.removed and not row.pending
         ]
 
     async def _snapshots(self, call: ServerCall) -> dict[str, int]:

@@ -118,7 +118,7 @@ class VolumeService:
             "volumes": self._volumes, "mkvol": self._mkvol, "rmvol": self._rmvol, "volstat": self._volstat, "setquota": self._setquota,
             "snapshot": self._snapshot, "rmsnapshot": self._rmsnapshot, "snapshots": self._snapshots, "setnights": self._setnights,
             "status": self._tell_status, "events": self._events, "share": self._share, "setahead": self._setahead, "shares": self._shares,
-            "setverify": self._setverify, "setsitereplicas": self._set_site_replicas,
+            "setverify": self._setverify, "setowner": self._set_owner, "setsitereplicas": self._set_site_replicas,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
             "ownonlyat": self._own_only_at, "disks": self._disks, "health": self._health, "paths": self._paths,
             "movevol": self._move_volume, "movestate": self._move_state,
@@ -432,6 +432,13 @@ class VolumeService:
         record, on = self._record(str(call.params.get("name"))), bool(call.params.get("on"))
         await self._ask(record.mrc, "mrc.setverify", self._uid(call), lambda who: messages.SetVerify(who, record.name, on))
         return {}
+
+    async def _set_owner(self, call: ServerCall) -> Any:
+        """Give a volume to a member {name, user, files_of, after} -> {former, files, after}: see `messages.SetOwner`."""
+        record, after = self._record(str(call.params.get("name"))), int(call.params.get("after") or 0)
+        user, files_of = str(call.params.get("user")), str(call.params.get("files_of") or "")
+        answer = await self._ask(record.mrc, "mrc.setowner", self._uid(call), lambda who: messages.SetOwner(who, record.name, user, files_of, after))
+        return msgspec.structs.asdict(calls.answer_of(answer, messages.OwnerSet))
 
     async def _set_site_replicas(self, call: ServerCall) -> Any:
         """Say whether each site that reads a volume gets a replica of its files {name, on}."""

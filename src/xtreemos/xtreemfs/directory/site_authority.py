@@ -116,7 +116,8 @@ def check_update(record: VolumeRecord, held: VolumeRecord | None, site: str, tak
         raise FsError(errno.EEXIST, f"volume {record.name} was given up, or its name belongs to another volume")
     if held is None or held.site != site:
         raise PermissionRefused(f"volume {record.name[:64]} is not assigned to site {site}")
-    if record.pending is not None or any(getattr(record, field) != getattr(held, field) for field in _ASSIGNED):
+    is_past_kept = record.former_owners in ((), held.former_owners)  # a head before release 0.6 drops them
+    if record.pending is not None or any(getattr(record, field) != getattr(held, field) for field in _ASSIGNED) or not is_past_kept:
         raise PermissionRefused(f"a head cannot change the owner, the kind or the server of volume {record.name}")
     if record.policy.encrypt != held.policy.encrypt:
         raise PermissionRefused(f"the encryption of volume {record.name} cannot be changed")

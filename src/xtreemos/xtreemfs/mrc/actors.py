@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 import msgspec
@@ -297,6 +297,14 @@ class Actors:
             self._audit(str(peer.caller), "mrc.guest", f"volume {volume} is not shared with VO {actor.guest_of}, of {actor.user}")
             raise FsError(errno.EACCES, "the volume is not shared with your VO")
         return actor.cred if share.write else msgspec.structs.replace(actor.cred, reader=True)
+
+    def end_roots(self, volumes: Container[int]) -> None:
+        """End the actors that are root of these volumes as their owner. Whoever still may be shows the ticket again."""
+        for table in self._tables.values():
+            for number in [
+                number for number, actor in table.items() if actor.root_of in volumes and actor.user and not actor.is_admin
+            ]:
+                del table[number]
 
     def judge_again(self, kind: str, name: str) -> None:
         """Something was withdrawn: judge the tickets of its actors again, and end those whose ticket is good no more (audited).

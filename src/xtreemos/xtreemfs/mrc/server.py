@@ -48,6 +48,7 @@ from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.events import Events
 from xtreemos.xtreemfs.mrc.methods.locks import Locking
 from xtreemos.xtreemfs.mrc.methods.names import Files
+from xtreemos.xtreemfs.mrc.methods.owners import Owners
 from xtreemos.xtreemfs.mrc.methods.readers import Readers
 from xtreemos.xtreemfs.mrc.methods.rollback_uses import Uses
 from xtreemos.xtreemfs.mrc.methods.sessions import Opening
@@ -290,6 +291,7 @@ class Server:
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
             Reporting(self.core, self.repairing).handlers(), self.readers.handlers(), {"mrc.uses": Uses(self.core).find},
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone}, self.moves.handlers(),
+            Owners(self.core, self.admin, self._refuse, self.audit).handlers(),
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}
 

@@ -30,6 +30,7 @@ class LiveVolume(msgspec.Struct, frozen=True):
     id: int
     owner: str
     created_at: int
+    former_owners: tuple[str, ...] = ()
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -749,6 +749,27 @@ class SetVerify(Message, frozen=True, array_like=True):
     on: bool
 
 
+class SetOwner(Message, frozen=True, array_like=True):
+    """`mrc.setowner` -> `OwnerSet`: the volume and its top folder go to `user`. For administrators. It may be repeated.
+
+    With `files_of`, so do some of that user's inodes with numbers above `after`.
+    """
+
+    who: Who
+    name: str
+    user: str
+    files_of: str = ""
+    after: Annotated[int, msgspec.Meta(ge=0, lt=(1 << 63) - 1)] = 0
+
+
+class OwnerSet(Message, frozen=True, array_like=True):
+    """Who owned the volume before the call, how many inodes of `files_of` were given, and the `after` of the next call; 0: none is needed."""
+
+    former: str
+    files: int
+    after: int
+
+
 class SetQuota(Message, frozen=True, array_like=True):
     """`mrc.setquota` -> None: limits of a volume (`user` "") or of one user in it; 0: none. For its owner and administrators.
 

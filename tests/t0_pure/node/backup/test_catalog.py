@@ -34,6 +34,14 @@ def test_only_files_with_a_manifest_are_a_backup():
     assert catalog.parents_in(snapshots, "demo") == {"v": interrupted.id, "w": namesake.id}
 
 
+def test_a_change_of_owner_begins_no_new_lineage():
+    files, manifest = pair("b", 2, ("bob", FIRST[1]))
+    manifest = Snapshot(manifest.id, manifest.time, "demo", (*manifest.tags, *catalog.former_tags(["alice"])))
+    backups = catalog.backups_in([*pair("a", 1), files, manifest])
+    assert catalog.choose(backups, "v").id == "bbbbbbbb"
+    assert [row.id for row in retention.outdated(backups, Keep(daily=1))] == ["aaaaaaaa"]
+
+
 def test_the_newest_complete_backup_is_taken_and_an_incomplete_one_only_by_its_id():
     backups = catalog.backups_in([*pair("c", 3, complete=False), *pair("b", 2), *pair("a", 1)])
     assert catalog.choose(backups, "v").id == "bbbbbbbb"

@@ -60,6 +60,7 @@ _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     do.Reserve: ahead.reserve,
     do.SetAhead: volumes.set_ahead,
     do.BackedUp: volumes.backed_up,
+    do.SetOwner: volumes.set_owner,
     do.SetAccount: volumes.set_account,
     do.SetReaders: volumes.set_readers,
     do.SetVerify: volumes.set_verify,

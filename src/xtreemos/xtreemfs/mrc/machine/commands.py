@@ -480,9 +480,16 @@ class CatchUp(Command, frozen=True, array_like=True, tag=58):
     is_lost: bool
 
 
+class SetOwner(Command, frozen=True, array_like=True, tag=59):
+    """Give a volume to another member. Its inodes keep their owners."""
+
+    volume: int
+    owner: str
+
+
 def is_of_owners(command: Command) -> bool:
     """Tell whether a command needs the format `schema.OWNERS`."""
-    return isinstance(command, Restored | CatchUp)
+    return isinstance(command, Restored | CatchUp | SetOwner)
 
 
 def is_of_move(command: Command) -> bool:
@@ -515,7 +522,7 @@ AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | SetAccount | Ahead | Begin | Synced
     | Strike | SetCopies | SetReplicationFactor | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks | SetReaders
-    | SetVolume | PutRows | DropRows | Restored | CatchUp
+    | SetVolume | PutRows | DropRows | Restored | CatchUp | SetOwner
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

@@ -31,6 +31,7 @@ BORN_S: Final = 1_767_225_600  # the beginning of 2026: no store is older
 NUMBERS_A_SECOND: Final = 1024  # files made in a volume on average, at most: with this half of its numbers last for 17 years
 EPOCHS_A_SECOND: Final = 1 << 16
 ERAS_MAX: Final = 64  # remembered; a standby whose log has none of them gets a copy of the store
+FORMER_OWNERS_MAX: Final = 8
 SHARES_MAX: Final = 32  # VOs that one volume is shared with
 _PRINCIPALS: Final = FIRST_PRINCIPAL  # how many numbers there are: 2^30 up to 2^31, so that they fit a signed 32-bit uid
 
@@ -177,6 +178,15 @@ def set_account(state: State, c: do.SetAccount) -> Volume:
     """See `commands.SetAccount`. An allowance below what is there stops growth and takes nothing away."""
     row = live(state, c.volume)
     row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, account=c.account))
+    state.put_volume(row)
+    return row
+
+
+def set_owner(state: State, c: do.SetOwner) -> Volume:
+    """See `commands.SetOwner`. The account follows the new owner's quota with its next round."""
+    row = live(state, c.volume)
+    former = (*row.record.former_owners, row.record.owner)[-FORMER_OWNERS_MAX:]
+    row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, owner=c.owner, former_owners=former))
     state.put_volume(row)
     return row
 

@@ -83,7 +83,7 @@ class Backups:
         manifest = m.manifest
         await self._remove_unused_plain_home(manifest)
         record = await self._volume_for(manifest)
-        if (record.owner, record.kind) != (manifest.owner, manifest.kind):
+        if manifest.owner not in (record.owner, *record.former_owners) or record.kind != manifest.kind:
             raise FsError(
                 errno.EEXIST,
                 f"volume {record.name} exists and belongs to {record.owner}, but its backup belongs to {manifest.owner}",
