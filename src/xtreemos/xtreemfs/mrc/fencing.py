@@ -179,10 +179,10 @@ class Fencing:
         await self._when_there_is_room(lambda: core.execute(do.WritersDone(((ino, ""),))))
 
     async def _compare(self, ino: int) -> None:
-        """Wait for `Core.before_use`, however long that takes: in a restored store the longest replica may be an outdated one."""
+        """Wait for `Comparing.before_use`, however long that takes: in a restored store the longest replica may be an outdated one."""
         while True:
             try:
-                return await self._core.before_use(ino)
+                return await self._core.restore.before_use(ino)
             except FsError:
                 self._core.leasing.wait_no_more(ino)
             await asyncio.sleep(AGAIN_S_MAX)
@@ -217,6 +217,9 @@ class Fencing:
             best, columns = 0, tuple([await ask.found for ask in asked[0]])
         else:
             found = await self._answers(ino, asked, layout)
+            await self._compare(ino)  # these servers may have been the first to prove a restore
+            if (newer := self._core.state.cold(ino).layout) is not None and newer != layout:
+                return await self._size(ino, epoch, newer)
             kept, lossy = self._core.read_directly(ino, layout), self._lossy(found, layout)
             rows = zip(layout.replicas, found, strict=True)
             lacking = [ALL_SNAPSHOTS if self._is_gone(ino, layout, replica, told) else replica.past for replica, told in rows]

@@ -267,9 +267,7 @@ def _take_over(state: State, ino: int, layout: Layout, rows: Mapping[int, tuple[
     for osd in state.cold(ino).struck:
         state.put_struck(osd, ino, None)
     state.put_cold(ino, layout=layout)
-    inode, width = state.inode(ino), len(layout.replicas[0].osds)
-    inode.flags &= ~LOST
-    state.put_inode(inode)
+    width = len(layout.replicas[0].osds)
     size = layout.size_from_columns(tuple(rows[column][1].length if column in rows else 0 for column in range(width)))
     _resize(state, ino, size, sum(row.taken_bytes for _osd, row in rows.values()) // 512)
 

@@ -64,8 +64,7 @@ def catch_up(state: State, c: do.CatchUp) -> None:
     if cold.layout is not None and cold.layout.version < c.layout_version:
         layout = msgspec.structs.replace(cold.layout, version=c.layout_version)
         state.put_cold(c.ino, layout=layout, struck=cold.struck)
-    if c.is_lost:
-        inode.flags |= LOST
+    inode.flags = inode.flags | LOST if c.is_lost else inode.flags & ~LOST
     if c.size >= 0:
         state.charge(inode.volume, inode.uid, c.size - inode.size, 0, check=False)
         inode.size, inode.blocks = c.size, c.blocks

@@ -9,7 +9,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from struct import Struct
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -90,12 +90,20 @@ _PROOF_USER: Final = Struct(
 )  # and each user by whom an inode is open, with their rights. Mounts have room for two (`client.ledger`)
 
 
-async def _at_once(_ino: int) -> None:
-    return
+class Comparing(Protocol):
+    """What keeps files from being used while their metadata may be older than their data: see `mrc.restore`."""
+
+    async def before_use(self, ino: int) -> None:
+        """Wait until a file's size and replicas can be relied on. FsError: they cannot now."""
+
+    def is_uncompared(self, ino: int) -> bool:
+        """Tell whether `before_use` may change a file, so that its attributes must not be cached."""
 
 
 class Core:
     """The parts of a running MRC that its methods use. One per process; everything runs in one event loop."""
+
+    restore: Comparing
 
     def __init__(
         self,
@@ -161,16 +169,16 @@ class Core:
         """Volume -> the last epoch that was given before it got a quota, or lost an allowed machine."""
         self.before_growth: list[Callable[[int, int], Awaitable[None]]] = []
         """Awaited with an inode and its wanted length before quotas are checked for that length."""
-        self.before_use: Callable[[int], Awaitable[None]] = _at_once
-        """Awaited with an inode before its size or its replicas are relied on; it may raise FsError. See `mrc.restore`."""
-        self.is_uncompared: Callable[[int], bool] = lambda _ino: False
-        """Tells whether `before_use` may change a file, so that its attributes must not be cached."""
         self.on_read: list[Callable[[int, str], None]] = []
         """Called with a volume and a node that gets the right to read one of its files."""
         self.rounds = Rounds()
         """Files of which a copy is being made."""
         self._openers: dict[str, dict[int, dict[int, int]]] = {}
         """client -> who opened them -> inode -> rights; not of inodes that are their own."""
+
+    def compare_by(self, restore: Comparing) -> None:
+        """Set `restore`, which needs this object to be made."""
+        self.restore = restore
 
     # -- reading a call --------------------------------------------------------------------------------------------------
 
@@ -499,7 +507,7 @@ class Core:
 
     def glance(self, client: str, ino: int) -> Given:
         """Return what a client holds of an inode that it has looked at. Of the folder of snapshots nothing is ever held: it asks each time."""
-        if not ino & _NUMBER or (self.is_uncompared(ino) and not self.leasing.table.has(client, ino)):
+        if not ino & _NUMBER or (self.restore.is_uncompared(ino) and not self.leasing.table.has(client, ino)):
             return Given(ino, Level.NONE, cache=False)
         return self.leasing.table.glance(client, ino, self.leasing.now_s())
 

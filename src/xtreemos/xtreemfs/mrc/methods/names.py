@@ -80,7 +80,7 @@ class Files(Changing):
         await core.settle(client, m.dir)
         state = core.state
         folder, inode = views.lookup(state, core.cred(call, m.who, m.dir), m.dir, m.name)
-        if inode is not None and core.is_uncompared(inode.ino):
+        if inode is not None and core.restore.is_uncompared(inode.ino):
             await _compare(core, inode.ino)
             await core.settle(client, m.dir)
             folder, inode = views.lookup(state, core.cred(call, m.who, m.dir), m.dir, m.name)
@@ -446,9 +446,9 @@ class Files(Changing):
 
 
 async def _compare(core: Core, ino: int) -> bool:
-    """As `Core.before_use`, but tell whether it has worked: a file that cannot be opened can still be listed and removed."""
+    """As `Comparing.before_use`, but tell whether it has worked: a file that cannot be opened can still be listed and removed."""
     try:
-        await core.before_use(ino)
+        await core.restore.before_use(ino)
     except FsError:
         return False
     return True

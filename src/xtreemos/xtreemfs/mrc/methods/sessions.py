@@ -310,7 +310,7 @@ class Opening:
             return await core.folder(call, client, cred, m.ino)
         alone = m.level >= Level.WRITE and inode.is_file
         self._check_resumption(client, m)
-        await core.before_use(m.ino)
+        await core.restore.before_use(m.ino)
         if (m.mode or m.truncate) and core.state.inode(m.ino).flags & LOST:
             raise FsError(errno.EIO, "the file's data was deleted or moved after the backup of its metadata", "see `xos fs fsck`")
         if alone:

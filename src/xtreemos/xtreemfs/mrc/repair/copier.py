@@ -96,7 +96,7 @@ class Copier:
         """Repair a file that has damage on the OSDs `damaged`, after `tries` failed attempts. XosError says why that failed."""
         failures: dict[str, XosError] = {}
         unfit: set[str] = set()
-        await self._core.before_use(ino)
+        await self._core.restore.before_use(ino)
         if await self._returning.reinstate(ino, self._fleet(volume_of(ino))):
             await self._announce(ino)
         for osd in sorted(damaged):
@@ -155,7 +155,7 @@ class Copier:
 
     async def move(self, move: Move) -> None:
         """Move a copy, if the file is still as when that was planned: whole, and used by nobody whom it would disturb. XosError."""
-        await self._core.before_use(move.ino)
+        await self._core.restore.before_use(move.ino)
         core, file = self._core, self.find(move.ino)
         if file is None or not file.is_live or self.lack(file) is not None or core.is_shunned(move.target):
             return

@@ -431,7 +431,7 @@ class Repairing:
                 for ino, row in rows:
                     if (file := self._copier.find(ino)) is None or ino in self._running or ino == self._moved:
                         continue
-                    if not (self._is_needed(file, osd) or self._core.is_uncompared(ino) or file.inode.flags & LOST):
+                    if not (self._is_needed(file, osd) or self._core.restore.is_uncompared(ino) or file.inode.flags & LOST):
                         files.append((ino, row.width, file.layout.version))
                         if row.digests:  # a crash may leave the column without its snapshots
                             self._core.execute(do.Strike((osd,), (ino,)))

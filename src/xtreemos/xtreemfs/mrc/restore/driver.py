@@ -59,8 +59,7 @@ class Restore:
         self._counts = Counter[str]()
         self._tasks = background_tasks()
         core.roster.watchers.append(lambda osds: self._unheard.update(set(osds) - self._heard))
-        core.before_use = self.before_use
-        core.is_uncompared = self._is_uncompared
+        core.compare_by(self)
 
     async def run(self) -> None:
         """Ask and compare, for ever."""
@@ -110,7 +109,7 @@ class Restore:
 
     # -- one file --------------------------------------------------------------------------------------------------------
 
-    def _is_uncompared(self, ino: int) -> bool:
+    def is_uncompared(self, ino: int) -> bool:
         """Tell whether a file's size may be outdated."""
         if (self._forgotten is None and (self._is_takeover or not self._unheard)) or (found := self._old_file(ino)) is None:
             return False
