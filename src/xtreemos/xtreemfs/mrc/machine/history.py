@@ -43,8 +43,10 @@ def read(kv: Kv) -> History:
 def note_start(state: State, before: int, after: int) -> None:
     """Record what a start skips. `before` and `after` are the values of `schema.EPOCH`."""
     given, held = state.kv.get(schema.GIVEN), read(state.kv)
-    last = int.from_bytes(given) if given is not None and len(given) == len(schema.pack64(0)) else before
-    last = max(last, held.gaps[-1][1] if held.gaps else 0)
+    if given is not None and (len(given) != len(schema.pack64(0)) or schema.unpack64(given) > before):  # it is damaged
+        state.kv.delete(schema.GIVEN)
+        given = None
+    last = max(before if given is None else schema.unpack64(given), held.gaps[-1][1] if held.gaps else 0)
     if last < after:
         state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History((*held.gaps, (last, after))[-GAPS_MAX:], held.forgotten)))
 
