@@ -21,6 +21,7 @@ from typing import Any
 from xtreemos.fabric import diskroom, jwt
 from xtreemos.fabric.errors import BadToken, ServerFailed, UnsafeServer
 from xtreemos.foundation.paths import NATS_PORT, ROUTE_PORT
+from xtreemos.foundation.tools import modules
 
 VERSION_MIN = (2, 15, 0)
 """Older ones may lose acknowledged writes in a power cut: they rewrite a block without regard to `sync_interval: always` (nats-server #8475)."""
@@ -29,6 +30,7 @@ DISK_BYTES_MAX = 32 << 30
 STREAM_BYTES_MAX = 1 << 30  # no stream sets aside more
 SPARE_BYTES = STREAM_BYTES_MAX - (1 << 20)
 """For the smaller streams of a cluster. It is no multiple of a stream's size, so a stream that fits leaves room for smaller ones."""
+GATE = (sys.executable, "-P", "-m", "xtreemos.fabric.store.gate")
 SLACK_US = 5000
 """How late the kernel may fire the server's timers. At each of some sixty wake-ups a second of an idle cluster, Go's scheduler sleeps and looks
 several times for 20 us; so it looks once. Measured: idle CPU -40 %, CPU per write -30 %, answers as fast as before (20 ms is too long)."""
@@ -227,9 +229,14 @@ def find_binary() -> str:
     return found
 
 
-def argv(config: ServerConfig) -> list[str]:
-    """Command line of the server, for who supervises processes."""
-    return [find_binary(), "-c", str(config.config_file)]
+def argv(config_file: Path) -> list[str]:
+    """Return the command line that checks the server's store and then becomes the server. It needs `gate_env`."""
+    return [*GATE, "start", find_binary(), "-c", str(config_file)]
+
+
+def gate_env() -> dict[str, str]:
+    """Return the variables with which GATE finds this package."""
+    return {"PYTHONPATH": str(modules())}
 
 
 def _version(text: str) -> tuple[int, ...]:

@@ -4,6 +4,7 @@ What nats-py's own layer does not do is here: its ordered consumers do not begin
 Every write carries a `Nats-Msg-Id`, so a write of unknown outcome is repeated with the same id until it is known or the time
 is up. Reads ask the leader. `Feed` is the one ordered reader under `consume` and the watches of `kv`: pull based (so its queue
 is bounded by what it asked for), checks for gaps, watches heartbeats and builds a new consumer when anything is odd.
+A consumer sits on any one replica, so `Feed` takes a message for absent only if the leader lacks it, too.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import logging
 import random
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -197,6 +198,17 @@ async def stream_names(fabric: Fabric) -> list[str]:
         names += found
         if not found or len(names) >= int(page.get("total", 0)):
             return sorted(set(names))
+
+
+async def subjects_in(fabric: Fabric, name: str, pattern: str) -> set[str]:
+    """Return the subjects of a stream that match a pattern and have a message, as the leader knows them."""
+    found: list[str] = []
+    while True:
+        page = await api(fabric, f"STREAM.INFO.{name}", {"subjects_filter": pattern, "offset": len(found)})
+        listed = page["state"].get("subjects") or {}
+        found += listed
+        if not listed or len(found) >= int(page.get("total", 0)):
+            return set(found)
 
 
 async def wait_copies(fabric: Fabric, name: str, copies: int, deadline_s: float) -> None:
@@ -429,6 +441,8 @@ class Feed:
         self._target = 0
         self._idle_count = 0
         self._has_begun = False
+        self._subjects: set[str] | None = None
+        """The subjects that a consumer of each subject's last message has delivered; None for a consumer of all messages."""
 
     @property
     def is_current(self) -> bool:
@@ -468,6 +482,7 @@ class Feed:
             await self._make_consumer(deliver)
             newest = await read_last(self._fabric, self._stream, self._filter, timeout_s=TRY_S * 2)
             self._newest, self._target = int(deliver.get("opt_start_seq", 1)) - 1, newest.seq if newest else 0
+            self._subjects = None if "opt_start_seq" in deliver else set()
             self._has_begun = True
             yield Restart(self._target)
             while True:
@@ -514,7 +529,28 @@ class Feed:
                     return
                 continue
             got += 1
-            yield self._checked(message)
+            checked = self._checked(message)
+            if self._fabric.cluster_size > 1:
+                await self._check_replica(checked)
+            self._newest = checked.seq
+            yield checked
+
+    async def _check_replica(self, message: StreamMessage) -> None:
+        """Raise _Odd if the consumer has skipped a message that the leader has."""
+        if self._subjects is None:
+            if message.seq > self._newest + 1:
+                await self._check_absent(read_next(self._fabric, self._stream, self._filter, self._newest + 1), message.seq)
+        elif self._newest < self._target:
+            self._subjects.add(message.subject)
+            if message.seq >= self._target:
+                for subject in await subjects_in(self._fabric, self._stream, self._filter) - self._subjects:
+                    await self._check_absent(read_last(self._fabric, self._stream, subject), message.seq)
+                self._subjects.clear()
+
+    async def _check_absent(self, reading: Awaitable[StreamMessage | None], before_seq: int) -> None:
+        if (found := await reading) is not None and found.seq < before_seq:
+            logger.info("a replica of %s lacks message %d; the reader begins anew", self._stream, found.seq)
+            raise _Odd("the replica lacks a message")
 
     def _ended(self, message: Message, got: int) -> bool:
         """Tell whether a status message ends the pull; raise _Odd if it tells of trouble."""
@@ -535,7 +571,7 @@ class Feed:
         if where is None or where.consumer_seq != self._consumer_seq + 1:
             raise _Odd("gap")
         self._consumer_seq += 1
-        self._newest, self._idle_count = where.seq, 0
+        self._idle_count = 0
         return StreamMessage(where.seq, message.subject, message.data, message.headers, where.pending, where.stored_at)
 
 

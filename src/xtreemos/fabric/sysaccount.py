@@ -15,6 +15,7 @@ from xtreemos.fabric.errors import ApiError, BadToken, NoResponders, Unreachable
 from xtreemos.fabric.jwt import Claims, verify_account
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import check_safe
+from xtreemos.fabric.store.replicas import Replica, Replicas, StreamId
 from xtreemos.fabric.stream import api
 
 SERVERS_MAX = 64
@@ -59,6 +60,11 @@ def can_spare(peers: Mapping[str, ServerPeer], peer: str) -> bool:
     """Tell whether the servers go on when one of them is struck off: most of the others must run. Pure."""
     others = [one.is_heard for known, one in peers.items() if known != peer]
     return 2 * sum(others) > len(others)
+
+
+def _replica(server: str, stream: Mapping[str, Any]) -> Replica:
+    state, leader = stream["state"], (stream.get("cluster") or {}).get("leader")
+    return Replica(int(state["last_seq"]), int(state["messages"]), leads=leader == server)
 
 
 class SystemAccount:
@@ -177,13 +183,20 @@ class SystemAccount:
 
     async def held(self, account: str) -> dict[str, dict[str, int]]:
         """Tell up to which message each server has the streams of an account: sequences by stream, by server."""
+        found = await self.replicas(account)
+        return {stream.name: {server: one.last_seq for server, one in row.items()} for stream, row in found.items()}
+
+    async def replicas(self, account: str = "") -> Replicas:
+        """Return what each server that answers holds of the streams of an account, or of all accounts."""
         question = json.dumps({"account": account, "accounts": True, "streams": True}).encode()
-        found: dict[str, dict[str, int]] = {}
+        found: dict[StreamId, dict[str, Replica]] = {}
         servers = self._fabric.cluster_size  # with those that only relay, who answer first
         for answer in await self._fabric.gather("$SYS.REQ.SERVER.PING.JSZ", question, servers, HEARD_S):
             body = json.loads(answer)
-            for stream in (one for row in body["data"].get("account_details") or [] for one in row.get("stream_detail") or []):
-                found.setdefault(stream["name"], {})[body["server"]["name"]] = int(stream["state"]["last_seq"])
+            server = body["server"]["name"]
+            for row in (body.get("data") or {}).get("account_details") or []:
+                for stream in row.get("stream_detail") or []:
+                    found.setdefault(StreamId(row["id"], stream["name"]), {})[server] = _replica(server, stream)
         return found
 
     async def strike_off(self, peer: str) -> None:

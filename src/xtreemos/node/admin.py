@@ -196,6 +196,8 @@ class Admin(Component):
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
         connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}
+        if features.core.fabric_store is not None:
+            ailments.add(features.core.fabric_store.told(node.config.name))
         status["older_daemons"] = await asyncio.to_thread(older_daemons, node.paths)
         return status | {"ailments": sorted(ailments - {""})}
 
@@ -338,8 +340,10 @@ class Admin(Component):
         """`vo.backup {vo}` of root: backs up at once what a VO has in the fabric of this core node or head."""
         runtime, day = self._head_runtime(call), time.strftime("%Y-%m-%d")
         if runtime.secrets is None:
-            return {"vo": runtime.vo, "site": runtime.site, "folder": str(await site_backups.back_up(runtime, day))}
-        folder = await backups.back_up(runtime.fabric, self.node.paths.backups(runtime.vo), day)
+            folder = await site_backups.back_up(runtime, day, lambda: self._features.sites.before_backup(runtime))
+            return {"vo": runtime.vo, "site": runtime.site, "folder": str(folder)}
+        folder = self.node.paths.backups(runtime.vo)
+        folder = await backups.back_up(runtime.fabric, folder, day, check=lambda: self._features.core.before_backup(runtime))
         return {"vo": runtime.vo, "folder": str(folder)}
 
     def _schedule(self, call: ServerCall) -> Schedule:

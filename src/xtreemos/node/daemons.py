@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.fabric import jwt
-from xtreemos.fabric.natsserver import SLACK_US, ServerConfig, TlsFiles, argv, write_config
+from xtreemos.fabric.natsserver import SLACK_US, ServerConfig, TlsFiles, argv, gate_env, write_config
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.foundation.jobd.launch import command as jobd_command
 from xtreemos.foundation.paths import GRID_FILES, ROUTE_PORT, NodePaths
@@ -81,8 +81,8 @@ def fabric_rows(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     """Return the supervisor's row for the NATS server, if this is a core node."""
     if not config.core:
         return []
-    command = argv(server_config(paths, config, load_grid(paths.private)))
-    return [{"name": "nats-server", "argv": command, "env": dict(supervise.RELEASE_MARK), "slack_us": SLACK_US}]
+    command = argv(server_config(paths, config, load_grid(paths.private)).config_file)
+    return [{"name": "nats-server", "argv": command, "env": gate_env() | supervise.RELEASE_MARK, "slack_us": SLACK_US}]
 
 
 def _console_rows(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[dict[str, Any]]:

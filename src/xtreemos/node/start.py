@@ -203,6 +203,16 @@ async def wait_ready(paths: NodePaths) -> dict[str, Any]:
     return await Startup(paths, "xosd", "jobd").wait(ask)
 
 
+def seal_store(paths: NodePaths, config: NodeConfig) -> None:
+    """Note the files of this machine's stopped nats-server, so that its next start notices any change."""
+    from xtreemos.fabric.store.gate import seal  # xosd has this module, too, and does without the survey
+
+    try:
+        seal(head_files.server_folder(paths, config) / "nats.conf")
+    except OSError as error:
+        say(f"the store of the message service cannot be checked: {error}")
+
+
 def down(paths: NodePaths) -> bool:
     """Stop the supervisor and with it everything it keeps; returns whether anything ran."""
     running = supervise.read_pids(str(paths.run))
@@ -228,6 +238,7 @@ def down(paths: NodePaths) -> bool:
     if supervise.read_pids(str(paths.run)):
         raise TryLater(f"the node did not stop within {DOWN_S:g} s", f"see {paths.log}/supervise.log")
     config = load_node(paths)
+    seal_store(paths, config)
     for vo in config.vos:
         home_binds.unbind_all(vo)
         if config.files == "grid":

@@ -24,6 +24,7 @@ def test_vos_that_are_not_open_yet_are_shown(monkeypatch, capsys, tmp_path, grow
     daemon = MagicMock(config=config, vos={}, unserved={}, opened=asyncio.Event(), paths=paths)
     features = MagicMock(jobs=jobs, guard=JobFirewall("n1", None, MagicMock()), policy=SimpleNamespace(report=lambda **_who: ("", [])))
     features.reconciler.stuck, features.reconciler.trouble = list, ""
+    features.core.fabric_store = None
     features.quorum.grows, features.core.fabric_disk, features.scratch.trouble, features.moving.doubt = grows, None, "", ""
     features.lending.status, features.consoles.trouble = dict, ""
     features.maintenance.begins_at, features.health_script.trouble = 0, ""

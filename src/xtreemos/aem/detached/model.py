@@ -468,6 +468,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     """The token of the writer's lease. It equals `epoch` unless the fabric was restored from a backup."""
     next_number: int = 0
     """The counter of `history.Numbering`; 0 if no number was given out, and from a manager of an earlier release."""
+    needed_from: int = 0
+    """The sequence of JOBLOG from which on a reader needs every batch; 0 if the writer does not know it."""
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True):

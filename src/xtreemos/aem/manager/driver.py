@@ -86,6 +86,14 @@ COMPACT_AFTER = 20_000
 """Batches in the log after which all rows are written again and the log before them is dropped."""
 COMPACT_BYTES = 4 << 20
 """The log is also compacted when it has grown by so much beyond twice its compacted size."""
+RESTORE_HINT = "restore the fabric's backup: see `xos vo recover --help`"
+
+
+class LogDamaged(XosError):
+    """The log of detached jobs lacks records, so no job manager starts: it would kill the jobs that it does not know. Restore a backup."""
+
+    fault = "environment"
+    code = "log-damaged"
 
 
 def batches_of(rows: list[Row]) -> list[list[Row]]:
@@ -113,6 +121,7 @@ class _Leader:
         self._confirmed_lapses = lease.lapses
         """The lapses of the lease after which an append has shown that nobody else has led."""
         self._number = 0
+        self._needed_from = 0
         self._last = 0
         self._first = 1
         self._rows: dict[str, Row] = {}
@@ -148,6 +157,8 @@ class _Leader:
         while not await self._try_append(self._batch()):
             _, end = await self._port.bounds(LOG_STREAM)
             await self._fold(end)
+        if self._last == self._first:  # the log was empty
+            self._needed_from = self._last
         records, rejected = await self._load_submissions()
         self._compacted_bytes = sum(len(encode(row)) for row in self._rows.values())
         self.machine = Machine(
@@ -196,7 +207,10 @@ class _Leader:
             return
         async with contextlib.aclosing(self._port.consume(LOG_STREAM, self._last + 1)) as messages:
             async for message in messages:
+                if message.seq != self._last + 1:  # each append names its predecessor, so a whole log has no holes
+                    raise LogDamaged(f"the log of jobs lacks the records {self._last + 1} to {message.seq - 1}", RESTORE_HINT)
                 batch = decode(message.data, Batch)
+                self._needed_from = batch.needed_from
                 self._epoch = max(self._epoch, batch.epoch + 1)
                 self._last, self._seq = message.seq, max(self._seq, batch.seq)
                 self._usage = batch.usage or self._usage
@@ -207,7 +221,9 @@ class _Leader:
                 for job in batch.forget:
                     self._rows.pop(job, None)
                 if message.seq >= end:
-                    return
+                    break
+        if 0 < self._needed_from < self._first:
+            raise LogDamaged(f"the log of jobs lacks the records {self._needed_from} to {self._first - 1}", RESTORE_HINT)
 
     async def _load_submissions(self) -> tuple[dict[str, tuple[JobSpec, bytes]], dict[str, str]]:
         """Read again the submissions of jobs that have not ended."""
@@ -255,7 +271,17 @@ class _Leader:
 
     def _batch(self, rows: tuple[Row, ...] = (), forget: tuple[str, ...] = (), usage: Usage | None = None) -> Batch:
         self._number += 1
-        return Batch(self._epoch, self._number, self._seq, list(rows), list(forget), usage, token=self._token, next_number=self._next_number)
+        return Batch(
+            self._epoch,
+            self._number,
+            self._seq,
+            list(rows),
+            list(forget),
+            usage,
+            token=self._token,
+            next_number=self._next_number,
+            needed_from=self._needed_from,
+        )
 
     async def _try_append(self, batch: Batch) -> bool:
         """Append after what we know; False: there is more in the log than we know."""
@@ -287,7 +313,7 @@ class _Leader:
                 return True
         return False
 
-    async def _persist(self, rows: list[Row], forget: list[str], usage: Usage | None) -> None:
+    async def _persist(self, rows: list[Row], forget: list[str], usage: Usage | None, *, rewrites_from: int = 0) -> None:
         assert self.machine is not None
         self._epoch, self._next_number = self.machine.epoch, self.machine.numbering.next_number
         self._cleaner.note_change()
@@ -296,6 +322,7 @@ class _Leader:
         for part in parts:
             if part is parts[-1]:
                 self._seq = self.machine.seq  # not before the last part: a successor reads again what has no rows in the log yet
+                self._needed_from = rewrites_from or self._needed_from
             batch = self._batch(tuple(part), tuple(forget), usage) if part is parts[0] else self._batch(tuple(part))
             if not await self._try_append(batch):
                 raise Deposed("another manager wrote to the log")
@@ -316,7 +343,7 @@ class _Leader:
         """Write all rows again, then drop the log before them."""
         below = self._last + 1
         self._logged, self._log_bytes = set(), 0
-        await self._persist(machine.rows(), [], machine.usage())
+        await self._persist(machine.rows(), [], machine.usage(), rewrites_from=below)
         self._compacted_bytes = self._log_bytes
         with contextlib.suppress(Unreachable):  # only housekeeping: the next time will do
             await self._port.purge(LOG_STREAM, below)

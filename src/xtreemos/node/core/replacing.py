@@ -21,6 +21,7 @@ from xtreemos.fabric.stream import api, is_current, stream_names
 from xtreemos.fabric.sysaccount import ServerPeer, SystemAccount
 from xtreemos.foundation.paths import ROUTE_PORT
 from xtreemos.node.config import NodeConfig, node_of
+from xtreemos.node.core.store import choose_whole_leaders
 from xtreemos.node.vo.joining import Place
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.records.grid_file import CORES
@@ -100,6 +101,7 @@ async def find_place(
         await asyncio.sleep(1.0)  # the servers tell nobody whom they miss
     for vo in carried:
         await shorten_logs(vo.fabric)
+        await choose_whole_leaders(vo.fabric, system, vo.issued.trust.document.nats_account)
     if lost is not None:
         await system.strike_off(lost)
     return Place(

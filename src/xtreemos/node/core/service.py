@@ -27,7 +27,9 @@ from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
+from xtreemos.node.core.store import FabricStore
 from xtreemos.node.jobs.service import guarded
+from xtreemos.node.renewing import renew
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.other_vos import OtherVos
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
@@ -64,13 +66,14 @@ CDA_METHODS = (
 
 
 class CoreService(Component):
-    """`grid`, `system` and `fabric_disk` are None on a node that is not core."""
+    """`grid`, `system`, `fabric_disk` and `fabric_store` are None on a node that is not core."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.grid = load_grid(node.paths.private) if node.config.core else None
         self.system: SystemAccount | None = None
         self.fabric_disk: FabricDisk | None = None
+        self.fabric_store: FabricStore | None = None
 
     async def startup(self) -> None:
         node, grid = self._node, self.grid
@@ -82,6 +85,18 @@ class CoreService(Component):
             node.paths, node.config.name, lambda: daemons.server_config(node.paths, node.config, grid), self.system
         )
         node.spawn(self.fabric_disk.watch(), "disk of the message service")
+        self.fabric_store = FabricStore(
+            lambda: daemons.server_config(node.paths, node.config, grid),
+            self.system,
+            lambda peers: connect_system(node.config, grid, peers),
+            lambda: renew(node.paths, "nats-server"),
+        )
+        node.spawn(self.fabric_store.watch(), "store of the message service")
+
+    async def before_backup(self, runtime: VoRuntime) -> None:
+        """Raise XosError if a backup of a VO's streams could lack messages now."""
+        assert self.fabric_store is not None
+        await self.fabric_store.before_copy(runtime.fabric, runtime.issued.trust.document.nats_account)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         if runtime.secrets is not None:
@@ -120,7 +135,8 @@ class CoreService(Component):
             except XosError as error:
                 log.warning("VO %s: the fabric is not ready: %s; again", runtime.vo, error)
                 await asyncio.sleep(1.0)
-        node.spawn(backups.back_up_for_ever(runtime.fabric, node.paths.backups(runtime.vo)), f"backups {runtime.vo}")
+        check = functools.partial(self.before_backup, runtime)
+        node.spawn(backups.back_up_for_ever(runtime.fabric, node.paths.backups(runtime.vo), check=check), f"backups {runtime.vo}")
         runtime.manage(node.spawn)
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
         node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")

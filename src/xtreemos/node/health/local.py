@@ -12,9 +12,10 @@ from cryptography import x509
 from xtreemos.fabric import diskroom
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.core import store
 from xtreemos.node.supervisor.older import older_daemons
 from xtreemos.node.vo import audit_retention
-from xtreemos.node.vo.head_files import HeadFiles
+from xtreemos.node.vo.head_files import HeadFiles, server_folder
 
 LOW_PART: Final = 0.1
 """A disk is nearly full when less than this part of its inodes is free, or of its bytes and less than AMPLE_BYTES."""
@@ -46,7 +47,7 @@ def warnings(paths: NodePaths, config: NodeConfig, vo: str, now_at: float) -> se
         found.add("web-certificate")
     if older_daemons(paths):
         found.add("upgrade")
-    return found
+    return found | store.troubles(server_folder(paths, config))
 
 
 def _of_disk(folder: Path) -> Iterator[str]:

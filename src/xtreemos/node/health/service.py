@@ -98,6 +98,8 @@ class Health(Component):
             found.add("renewal")
         if runtime.secrets is not None and disk is not None and disk.told.users:
             found.add("fabric")
+        if self._core.fabric_store is not None and self._core.fabric_store.differs:
+            found.add("store-differs")
         return sorted(found)
 
     async def _of_head(self, call: ServerCall) -> Any:

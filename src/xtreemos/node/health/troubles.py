@@ -65,6 +65,30 @@ TROUBLES: Final = {
         "stores",
         details="The warning begins when a tenth of the inodes or of the space is left, but at no more than 5 GiB and no less than 1 GiB (on a small disk: a quarter).",
     ),
+    "store-replaced": Trouble(
+        "warn",
+        "a damaged store of the message service was set aside and replaced",
+        "check the disk there, then delete the folder `damaged` in /var/lib/xtreemos/node/fabric (on a head: in node/vo/VO/site)",
+        "stores",
+    ),
+    "store-held": Trouble(
+        "fail",
+        "the store of the message service is damaged, so its server is stopped",
+        "start both other core nodes or heads, and the store is replaced; if two are damaged, see `xos vo recover --help`",
+        "stores",
+    ),
+    "store-lost": Trouble(
+        "fail",
+        "the only store of a VO's members or jobs was damaged, and is set aside",
+        "run `xos vo recover VO` there; if a core node has lost its backups too: `xos core restore --from REPOSITORY --replace`",
+        "stores",
+    ),
+    "store-differs": Trouble(
+        "warn",
+        "the store of the message service differs from those of the other core nodes",
+        "a store that lacks messages is replaced once all three are up; if the warning stays, see `xos vo recover --help`",
+        "stores",
+    ),
     "audit": Trouble(
         "warn",
         "the audit logs are large and never expire",

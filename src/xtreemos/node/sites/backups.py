@@ -19,16 +19,16 @@ from xtreemos.node.vo.runtime import VoRuntime
 COPIED: Final = (subjects.kv_stream(subjects.PUBLIC_BUCKET),)
 
 
-async def back_up(runtime: VoRuntime, day: str) -> Path:
+async def back_up(runtime: VoRuntime, day: str, check: backups.Check) -> Path:
     """Make the backup of a day. Raises XosError."""
     if not runtime.synced.is_set():  # a recovery may be unfinished
         raise TryLater(f"head {runtime.node} does not serve its site now", "see `xos status`")
-    return await backups.back_up(runtime.fabric, HeadFiles(runtime.folder).backups, day, COPIED)
+    return await backups.back_up(runtime.fabric, HeadFiles(runtime.folder).backups, day, COPIED, check=check)
 
 
-async def back_up_for_ever(runtime: VoRuntime) -> Never:
+async def back_up_for_ever(runtime: VoRuntime, check: backups.Check) -> Never:
     """Make a backup each day."""
-    await backups.back_up_for_ever(runtime.fabric, HeadFiles(runtime.folder).backups, COPIED)
+    await backups.back_up_for_ever(runtime.fabric, HeadFiles(runtime.folder).backups, COPIED, check=check)
 
 
 async def recover(runtime: VoRuntime, day: str | None) -> str:

@@ -31,7 +31,9 @@ from xtreemos.foundation.util.async_tasks import until_one_ends, wait_and_clear
 from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, replacing
 from xtreemos.node.core.disk import FabricDisk
+from xtreemos.node.core.store import FabricStore, choose_whole_leaders
 from xtreemos.node.files.servers import replace_signing_keys
+from xtreemos.node.renewing import renew
 from xtreemos.node.sites import backups, server
 from xtreemos.node.vo import registry_copy
 from xtreemos.node.vo.head_files import HeadFiles, HeadRecord
@@ -70,6 +72,7 @@ class Head:
         self.site = site
         self.record: HeadRecord | None = None
         self.disk: FabricDisk | None = None
+        self._store: FabricStore | None = None
         self.is_ready = False
         self.topic_terms: TopicTerms | None = None
         """Those by which the servers admit tokens for topics."""
@@ -80,7 +83,8 @@ class Head:
     def trouble(self) -> str:
         """Why the head does not work fully; "" if it does."""
         own = "; ".join(f"{step}: {why}" for step, why in self._troubles.items()) or (self.disk and self.disk.told.operators)
-        return own or ("" if self.serves else "it is starting")
+        damaged = self._store.told(self._runtime.node) if self._store else ""
+        return damaged or own or ("" if self.serves else "it is starting")
 
     @property
     def keys_at(self) -> int:
@@ -108,6 +112,9 @@ class Head:
             stack.push_async_callback(system.close)
             self.disk = FabricDisk(node.paths, node.config.name, self._describe, system)
             tasks.create_task(self.disk.watch())
+            connect = functools.partial(connect_system, node.config, record.keys.grid)
+            self._store = FabricStore(self._describe, system, connect, lambda: renew(node.paths, "nats-server"))
+            tasks.create_task(self._store.watch())
             fabric = runtime.fabric
             if not runtime.is_head:
                 fabric = await stack.enter_async_context(await connect_as_head(runtime.node, self.site, record.keys))
@@ -120,8 +127,14 @@ class Head:
                 await fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
                 await runtime.synced.wait()
                 tasks.create_task(runtime.serve_manager(vo).run())
-                tasks.create_task(backups.back_up_for_ever(runtime))
+                tasks.create_task(backups.back_up_for_ever(runtime, self.before_backup))
                 await self._push_for_ever(system, record.keys)
+
+    async def before_backup(self) -> None:
+        """Raise XosError if a backup of the site's streams could lack messages now."""
+        if self._store is None or self.record is None:
+            raise TryLater(f"head {self._runtime.node} is starting", "")
+        await self._store.before_copy(self._runtime.fabric, self.record.keys.account)
 
     async def _patiently(self, step: str, work: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step until it succeeds. Its failure is shown by `xos site show` and `xos status`."""
@@ -218,11 +231,12 @@ class Head:
         """Strike off the lost server whose place a head with an empty disk takes. Raises XosError."""
         if not self._runtime.is_head or joining == self._runtime.node:
             return
-        if self._system is None:
+        if self._system is None or self.record is None:
             raise TryLater(f"head {self._runtime.node} is starting", "")
         others = {name: self._runtime.vo for name in self.site.heads if name != joining}
         if (lost := replacing.lost_peer(await self._system.peers(), others, joining)) is not None:
             await replacing.shorten_logs(self._runtime.fabric)
+            await choose_whole_leaders(self._runtime.fabric, self._system, self.record.keys.account)
             await self._system.strike_off(lost)
 
     def _describe(self) -> ServerConfig:

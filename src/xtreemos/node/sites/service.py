@@ -69,6 +69,13 @@ class Sites(Component):
         cut_s = round(runtime.core_fabric.cut_s(), 1) if is_head else 0.0
         return {"site": runtime.site, "head": is_head, "site_trouble": trouble, "core_cut_s": cut_s}
 
+    async def before_backup(self, runtime: VoRuntime) -> None:
+        """Raise XosError if a backup of the site's streams could lack messages now."""
+        head = self._followers[runtime.vo].head
+        if head is None:
+            raise TryLater(f"head {runtime.node} does not serve its site now", "see `xos status`")
+        await head.before_backup()
+
     def _head(self, call: ServerCall) -> Head | None:
         follower = self._followers.get(call.caller.vo)
         return follower.head if follower else None

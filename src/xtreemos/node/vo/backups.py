@@ -15,7 +15,7 @@ import errno
 import logging
 import shutil
 import time
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Never
 
@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 KEPT = 7
 LOOK_S = 900.0
 HALF = ".half"
+Check = Callable[[], Awaitable[None]]
+"""Raises XosError if the streams are not fit to be backed up."""
 
 
 _writing = asyncio.Lock()  # an operator may ask for a backup while the nightly one is made
@@ -50,7 +52,7 @@ def _remove(folder: Path, *, keep: int) -> None:
         shutil.rmtree(path, ignore_errors=True)  # what a broken disk keeps goes at the next try
 
 
-async def back_up(fabric: Fabric, folder: Path, day: str, without: Collection[str] = ()) -> Path:
+async def back_up(fabric: Fabric, folder: Path, day: str, without: Collection[str] = (), *, check: Check | None = None) -> Path:
     """Make the backup of a day, in place of one that is there, and drop those beyond KEPT.
 
     A failure leaves all others, except that a full disk costs the one that this backup would have replaced: the next try has its room.
@@ -60,6 +62,8 @@ async def back_up(fabric: Fabric, folder: Path, day: str, without: Collection[st
     """
     half, done = folder / f"{day}{HALF}", folder / day
     async with _writing:
+        if check is not None:
+            await check()
         keep = KEPT
         try:
             _remove(folder, keep=keep)
@@ -77,7 +81,7 @@ async def back_up(fabric: Fabric, folder: Path, day: str, without: Collection[st
     return done
 
 
-async def back_up_for_ever(fabric: Fabric, folder: Path, without: Collection[str] = ()) -> Never:
+async def back_up_for_ever(fabric: Fabric, folder: Path, without: Collection[str] = (), *, check: Check | None = None) -> Never:
     """See to it that there is a backup of each day."""
     while True:
         await asyncio.sleep(LOOK_S)
@@ -85,7 +89,7 @@ async def back_up_for_ever(fabric: Fabric, folder: Path, without: Collection[str
         if day in _names(folder):
             continue
         try:
-            await back_up(fabric, folder, day, without)
+            await back_up(fabric, folder, day, without, check=check)
         except XosError as error:
             log.warning("no backup in %s yet: %s", folder, error.line())
 

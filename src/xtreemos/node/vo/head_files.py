@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.fabric.natsserver import SLACK_US, find_binary
+from xtreemos.fabric.natsserver import SLACK_US, argv, gate_env
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
@@ -112,9 +112,13 @@ def obstacle(paths: NodePaths, config: NodeConfig, vo: str) -> str:
     return f"it is offered as a head in VO {other}" if other not in ("", vo) else ""
 
 
+def server_folder(paths: NodePaths, config: NodeConfig) -> Path:
+    """Return the folder of this machine's nats-server, as a core node or as a head. Other machines have no such folder."""
+    vo = "" if config.core else headed_vo(paths, config)
+    return HeadFiles.of(paths, vo).folder if vo else paths.fabric
+
+
 def service_rows(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     """Return the supervisor's row for the server of a head; none on other machines."""
     found = [path for vo in config.vos if not config.core and (path := HeadFiles.of(paths, vo).server_config).exists()]
-    return [
-        {"name": "nats-server", "argv": [find_binary(), "-c", str(path)], "env": {}, "slack_us": SLACK_US} for path in found[:1]
-    ]
+    return [{"name": "nats-server", "argv": argv(path), "env": gate_env(), "slack_us": SLACK_US} for path in found[:1]]

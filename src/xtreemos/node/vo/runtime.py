@@ -15,7 +15,7 @@ import math
 import random
 import ssl
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -116,6 +116,7 @@ log = logging.getLogger(__name__)
 SERVICE_TOKEN_S = 12 * 3600
 SERVICE_LINK_S = SERVICE_TOKEN_S / 2
 ASK_CORE_S = 10.0
+PEER_CONNECT_S = 5.0
 SYSTEM_PING_S = 2.0  # nothing is heard on that connection that a user waits for, and it is nearly always idle
 REVOCATIONS_MAX = 1024  # events that wait while a revocation is carried out; then the watch waits, too
 LEASE_S = 5
@@ -1024,13 +1025,13 @@ def service_credentials(node: str, trust: Trust, secrets: VoSecrets) -> FabricCr
     return FabricCredentials(token, key)
 
 
-async def connect_system(config: NodeConfig, grid: GridSecrets) -> SystemAccount:
-    """Connect to the system account of the fabric; does not wait for it."""
+async def connect_system(config: NodeConfig, grid: GridSecrets, peers: Sequence[str] = ()) -> SystemAccount:
+    """Connect to the system account of this node's server, without waiting; or wait for one of the servers with the route listeners `peers`."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.minimum_version = ssl.TLSVersion.TLSv1_3
     tls.load_verify_locations(cadata=grid.fabric_ca_pem)
     settings = Settings(
-        servers=(f"{config.address}:{config.nats_port}",),
+        servers=tuple(f"{host}:{config.nats_port}" for host in [peer.rpartition(":")[0] for peer in peers] or [config.address]),
         tls=tls,
         inbox=subjects.service_inbox(config.name),
         name=f"xosd {config.name} system",
@@ -1038,7 +1039,7 @@ async def connect_system(config: NodeConfig, grid: GridSecrets) -> SystemAccount
         ping_s=SYSTEM_PING_S,
         renew_s=SERVICE_LINK_S,
     )
-    fabric = await Fabric.connect(settings, lambda: system_credentials(grid), wait_s=None)
+    fabric = await Fabric.connect(settings, lambda: system_credentials(grid), wait_s=PEER_CONNECT_S if peers else None)
     return SystemAccount(fabric, operator_claims(grid, int(config.created_at)))
 
 

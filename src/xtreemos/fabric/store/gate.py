@@ -1,0 +1,102 @@
+"""Checks a server's store, and then becomes the server. The supervisor starts nats-server only through this module.
+
+    python -m xtreemos.fabric.store.gate start BINARY -c CONFIG     check, and execute the server
+    python -m xtreemos.fabric.store.gate quick|thorough CONFIG      survey the running server's store; prints the damage
+
+nats-server cuts a damaged file off and serves the rest, as a follower and as a leader (its issue 7549). So a damaged replica is held back here
+until xosd has set it aside (`node/core/store.py`). A lone server has nobody to copy from: it starts without the streams of the damaged
+accounts, whose VOs then stop until they are restored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from xtreemos.fabric.store import damage, ledger
+from xtreemos.fabric.store.survey import Finding, survey
+
+LONE_STORE: Final = "alone"
+HELD_LOOK_S: Final = 0.5
+NAMED_MAX: Final = 3
+
+
+def store_of(config_file: Path) -> Path | None:
+    """Return the store by a server's configuration; None if the server only relays."""
+    found = re.search(r'store_dir: (".*")', config_file.read_text())
+    return Path(json.loads(found[1])) if found else None
+
+
+def describe(found: Sequence[Finding]) -> str:
+    """Return the first findings in one line."""
+    return "; ".join(map(str, found[:NAMED_MAX]))
+
+
+def check(store: Path, *, is_thorough: bool, seals: bool = False) -> list[Finding]:
+    """Survey a store, and renew its ledger. `seals`: the server has ended, and only `admit` starts it again."""
+    with damage.locked(store):
+        return _check(store, is_thorough=is_thorough, seals=seals)
+
+
+def _check(store: Path, *, is_thorough: bool, seals: bool = False) -> list[Finding]:
+    before = ledger.load(store)
+    after, found = survey(store, before, is_thorough=is_thorough)
+    if found and before.is_sealed:
+        return found  # the next survey must find it again
+    try:
+        ledger.save(store, ledger.Ledger(after.logs, is_sealed=seals and not found))
+    except OSError as error:  # a server starts on a full disk, too. An old ledger does no harm, but an old seal would
+        _say(f"the ledger of {store} cannot be written: {error.strerror}")
+        if before.is_sealed:
+            ledger.path_of(store).unlink()
+    return found
+
+
+def seal(config_file: Path) -> None:
+    """Note the exact files of a server that has ended, if this machine has one."""
+    if config_file.exists() and (store := store_of(config_file)) and store.exists():
+        check(store, is_thorough=False, seals=True)
+
+
+def admit(store: Path) -> bool:
+    """Check the store of a stopped server, and tell whether the server may start. Raises OSError if damage cannot be noted."""
+    store.mkdir(mode=0o700, exist_ok=True)
+    with damage.locked(store):
+        if damage.why_held(store):
+            return False
+        while found := _check(store, is_thorough=True):
+            _say(f"the store {store} is damaged: {describe(found)}")
+            if store.name != LONE_STORE:
+                damage.hold(store, describe(found))
+                return False
+            accounts = [store / "jetstream" / account for account in sorted({one.account for one in found})]
+            _say(f"the streams of the damaged VOs are set aside in {damage.set_aside(store, accounts, describe(found))}")
+        return True
+
+
+def _say(line: str) -> None:
+    with contextlib.suppress(OSError):  # the log's disk is full
+        os.write(2, f"{time.strftime('%Y/%m/%d %H:%M:%S', time.gmtime())} [ERR] {line}\n".encode())
+
+
+def main(mode: str, *words: str) -> None:
+    """See the module."""
+    config_file = Path(words[-1])
+    if mode == "start":
+        while (store := store_of(config_file)) and not admit(store):
+            time.sleep(HELD_LOOK_S)  # xosd or the operator moves the store away
+        os.execv(words[0], words)  # noqa: S606  # no shell wanted
+    elif store := store_of(config_file):
+        os.nice(10)
+        sys.stdout.write(describe(check(store, is_thorough=mode == "thorough")))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,112 @@
+"""The store of a core node's or a head's nats-server is damaged, in a lab."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+
+import pytest
+
+from kits import stores
+from kits.grid import LABS, own_lab, until
+from kits.sites import SETTLE_S, create, manager_of, plain_lab, wait_on_fabric
+
+pytestmark = [pytest.mark.waits, pytest.mark.timeout(600), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
+soak = pytest.mark.soak(case="damage")
+
+
+def state(grid, node):
+    return LABS / grid.name / "nodes" / node / "state/node"
+
+
+def problems(grid, node="n1") -> str:
+    found = json.loads(grid.sh("xos health --json", node=node, user=None).stdout)["problems"]
+    return "\n".join(f"{one['text']}: {one['remedy']}" for one in found)
+
+
+def start_job(grid, node, on) -> tuple[str, str]:
+    """Return a running job and the id of its process."""
+    job = grid.out(f"cd /; xos sub -n --files none --node {on} -- sleep 4321", node=node).strip()
+    return job, until(lambda: sleeper(grid, on), "the job runs", 60)
+
+
+def sleeper(grid, node) -> str:
+    return grid.sh("pgrep -xf 'sleep 4321'", node=node, user=None).stdout.decode()
+
+
+def whole_again(grid, node, store):
+    until(lambda: list(store.parent.glob("damaged/*/cluster*/jetstream")), "the store is set aside", 120)
+    until(lambda: len(list(store.glob("jetstream/*/streams/*/msgs/*.blk"))) >= 4, "the streams are copied again", 120)
+    until(lambda: f"on {node}, a damaged store of the message service was set aside" in problems(grid), "health reports it", 90)
+
+
+@pytest.mark.story
+@pytest.mark.integrity
+def test_a_core_node_with_flipped_bits_gets_a_new_store_and_nothing_is_lost():
+    with own_lab(f"t5-{os.getpid()}-flip", "--nodes", "3", timeout_s=240) as grid:
+        job, process = start_job(grid, "n1", "n2")
+        grid.out("xos ps", user="bob")
+        grid.out("xos vo suspend bob && xos vo group alice kept")
+        members = grid.out("xos vo members")
+        store = state(grid, "n3") / "fabric/cluster"
+        until(
+            lambda: any(b"kept" in path.read_bytes() for path in stores.blocks_of(stores.stream_folder(store, "KV_vo"))),
+            "n3 has it",
+        )
+        grid.lab("kill", "n3")
+        for name in ("KV_pub", "KV_vo"):
+            stores.flip_record(stores.stream_folder(store, name), ".user.bob")
+        stores.flip(stores.blocks_of(stores.stream_folder(store, "JOBLOG"))[0], 25)
+        grid.lab("start", "n3")
+        whole_again(grid, "n3", store)
+
+        grid.lab("kill", "n1")  # the new store is one of the two that count now
+        until(lambda: job in grid.sh("cd /; xos ps", node="n3").stdout.decode(), "a manager knows the job", 120)
+        assert grid.out("cd /; xos vo members", node="n3") == members
+        assert grid.sh("cd /; xos run --files none --node n3 -- true", user="bob", node="n3").returncode
+        assert sleeper(grid, "n2") == process
+
+
+@soak
+@pytest.mark.parametrize("is_running", [False, True], ids=["down", "running"])
+def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_works(is_running):
+    with own_lab(f"t5-{os.getpid()}-lone", "--nodes", "2", "--core", "1", timeout_s=240) as grid:
+        job, process = start_job(grid, "n1", "n2")
+        grid.out("xos vo group alice kept")
+        grid.out("xos vo backup demo" + ("" if is_running else " && xos down"), user=None)
+        stores.flip_record(stores.stream_folder(state(grid, "n1") / "fabric/alone", "KV_vo"), ".user.alice")
+        if is_running:
+            assert b"damaged" in grid.sh("xos vo backup demo", user=None).stderr
+        else:
+            grid.out("xos up", user=None)
+        until(lambda: "run `xos vo recover VO` there" in problems(grid), "health names the restore", 90)
+        assert "KV_vo" in next((state(grid, "n1") / "fabric/damaged").glob("*/found.txt")).read_text()
+        assert "had a damaged store" in grid.sh("xos status", user=None).stdout.decode()
+        assert grid.sh("xos vo backup demo", user=None).returncode, "the good backup would be replaced"
+
+        grid.out("xos vo recover demo", user=None, timeout_s=120)
+        until(lambda: b"kept" in grid.sh("xos vo members --json").stdout, "the members are back", 90)
+        until(lambda: job in grid.sh("cd /; xos ps").stdout.decode(), "a manager knows the job", 90)
+        grid.out("cd /; xos wait $(xos sub -n --files none -- true)")
+        assert sleeper(grid, "n2") == process
+        until(lambda: "xos vo recover" not in problems(grid), "the remedy has worked", 60)
+        shutil.rmtree(state(grid, "n1") / "fabric/damaged")
+        until(lambda: "store" not in problems(grid), "the warning ends", 60)
+
+
+@soak
+def test_one_of_three_heads_gets_a_new_store():
+    with plain_lab("damage", 4) as grid:
+        create(grid, "n2", "n3", "n4")
+        wait_on_fabric(grid, "n4", "s1")
+        until(lambda: manager_of(grid), "the site has a manager", SETTLE_S)
+        job, process = start_job(grid, "n2", "n2")
+        grid.out("xos down", node="n4", user=None, timeout_s=120)
+        (store,) = (state(grid, "n4") / "vo/demo/site").glob("cluster*/")
+        stores.truncate(stores.blocks_of(stores.stream_folder(store, "JOBLOG"))[-1])
+        grid.out("xos up", node="n4", user=None, timeout_s=120)
+        whole_again(grid, "n4", store)
+        grid.lab("kill", "n3")
+        until(lambda: job in grid.sh("cd /; xos ps", node="n2").stdout.decode(), "a manager knows the job", 120)
+        assert sleeper(grid, "n2") == process
