@@ -38,6 +38,7 @@ IMPURE_CALLS = {"open", "input", "print", "datetime.now", "datetime.utcnow", "da
 
 # By beginning of the path, each with the reason why no event can be waited for.
 SLEEP_ALLOWED = {
+    "fabric/store/gate.py": "an operator who moves a damaged store away tells nobody",
     "node/personal/state.py": "no event tells when the NFS client has removed a deleted file that was open",
     "adapters/batch/folder.py": "a file server that comes back tells nobody; that wait has a deadline",
     "node/ssh/leftovers.py": "`xos down` waits for processes that are not its children",

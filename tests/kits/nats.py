@@ -56,7 +56,7 @@ class NatsServer:
         write_config(self.config)
         with self.config.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *argv(self.config.config_file), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                *argv(self.config), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
         self._pidfd = os.pidfd_open(self._process.pid)
         try:

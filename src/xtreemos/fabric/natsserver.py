@@ -229,7 +229,12 @@ def find_binary() -> str:
     return found
 
 
-def argv(config_file: Path) -> list[str]:
+def argv(config: ServerConfig) -> list[str]:
+    """Return the `command` of a server."""
+    return command(config.config_file)
+
+
+def command(config_file: Path) -> list[str]:
     """Return the command line that checks the server's store and then becomes the server. It needs `gate_env`."""
     return [*GATE, "start", find_binary(), "-c", str(config_file)]
 

@@ -81,7 +81,7 @@ def fabric_rows(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     """Return the supervisor's row for the NATS server, if this is a core node."""
     if not config.core:
         return []
-    command = argv(server_config(paths, config, load_grid(paths.private)).config_file)
+    command = argv(server_config(paths, config, load_grid(paths.private)))
     return [{"name": "nats-server", "argv": command, "env": gate_env() | supervise.RELEASE_MARK, "slack_us": SLACK_US}]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from kits import stores
 from kits.grid import LABS, own_lab, until
-from kits.sites import SETTLE_S, create, manager_of, plain_lab, wait_on_fabric
+from kits.sites import SETTLE_S, wait_on_fabric
 
 pytestmark = [pytest.mark.waits, pytest.mark.timeout(600), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 soak = pytest.mark.soak(case="damage")
@@ -97,10 +97,13 @@ def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_work
 
 @soak
 def test_one_of_three_heads_gets_a_new_store():
-    with plain_lab("damage", 4) as grid:
-        create(grid, "n2", "n3", "n4")
+    with own_lab(f"t5-{os.getpid()}-heads", "--core", "1", "--nodes", "4", timeout_s=300) as grid:
+        for head in ("n2", "n3", "n4"):
+            grid.out("xos site allow s1", node=head, user=None)
+        grid.out("xos site create s1", timeout_s=150)
         wait_on_fabric(grid, "n4", "s1")
-        until(lambda: manager_of(grid), "the site has a manager", SETTLE_S)
+        wait_on_fabric(grid, "n2", "s1")
+        until(lambda: not grid.sh("cd /; xos ps", node="n2").returncode, "the site has a manager", SETTLE_S)
         job, process = start_job(grid, "n2", "n2")
         grid.out("xos down", node="n4", user=None, timeout_s=120)
         (store,) = (state(grid, "n4") / "vo/demo/site").glob("cluster*/")

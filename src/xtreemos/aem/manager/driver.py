@@ -152,13 +152,11 @@ class _Leader:
     async def lead(self) -> None:
         """Fold, take over, serve until deposed."""
         self._first, end = await self._port.bounds(LOG_STREAM)
-        self._last = self._first - 1
+        self._last, self._needed_from = self._first - 1, self._first  # unless the log has batches, which say it
         await self._fold(end)
         while not await self._try_append(self._batch()):
             _, end = await self._port.bounds(LOG_STREAM)
             await self._fold(end)
-        if self._last == self._first:  # the log was empty
-            self._needed_from = self._last
         records, rejected = await self._load_submissions()
         self._compacted_bytes = sum(len(encode(row)) for row in self._rows.values())
         self.machine = Machine(
@@ -222,7 +220,8 @@ class _Leader:
                     self._rows.pop(job, None)
                 if message.seq >= end:
                     break
-        if 0 < self._needed_from < self._first:
+        # The `end` may be stale, and lie within a compaction.
+        if 0 < self._needed_from < self._first and await self._port.read_at(LOG_STREAM, self._last + 1) is None:
             raise LogDamaged(f"the log of jobs lacks the records {self._needed_from} to {self._first - 1}", RESTORE_HINT)
 
     async def _load_submissions(self) -> tuple[dict[str, tuple[JobSpec, bytes]], dict[str, str]]:

@@ -29,7 +29,7 @@ def digest(key: bytes, data: bytes) -> bytes:
         state.update_with_rest(data[whole:])
     for _ in range(4):
         state.update([[_swapped(state.v0[lane]) for lane in (2, 3, 0, 1)]])
-    return ((state.v0[0] + state.v1[0] + state.mul0[0] + state.mul1[0]) & _ALL).to_bytes(8, "little")
+    return struct.pack("<Q", (state.v0[0] + state.v1[0] + state.mul0[0] + state.mul1[0]) & _ALL)
 
 
 def _swapped(lane: int) -> int:

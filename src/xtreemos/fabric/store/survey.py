@@ -5,6 +5,7 @@ While the server runs, it may remove a file between two reads, so only a survey 
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import os
@@ -28,6 +29,7 @@ UNBROKEN_STREAMS: Final = ("JOBLOG",)
 """These lose messages only at their beginning."""
 DELETED_PREFIX: Final = "KEPT_"
 """Such streams are deleted in everyday use, and the server begins with their `meta.inf`."""
+_DISK_ERRORS: Final = (errno.EIO, errno.EBADMSG)
 _STATE_MAGIC: Final = b"\x2a\x01"
 
 
@@ -57,11 +59,9 @@ def survey(store: Path, before: Ledger, *, is_thorough: bool) -> tuple[Ledger, l
             logs[name] = (
                 reader.read_raft(snapshots) if folder.parent.name == RAFT_FOLDER else reader.read_stream(snapshots.get(name, 0))
             )
-        except FileNotFoundError:  # the running server has removed a file
-            reader.damage.clear()
+        except OSError as error:  # most often the running server has removed a file
+            reader.damage = [f"a file cannot be read: {error.strerror}"] if error.errno in _DISK_ERRORS else []
             logs[name] = reader.before
-        except OSError as error:
-            reader.damage.append(f"{error.filename or 'a file'} cannot be read: {error.strerror}")
         found += [Finding(name, text) for text in reader.damage[:1]]
     if before.is_sealed and not found:
         found = list(_changed_since_seal(before, logs))
@@ -108,7 +108,7 @@ class _LogReader:
         before = self.before
         if not now.created:
             return now
-        if now.last_seq < before.kept_seq:
+        if now.last_seq < before.kept_seq and not self._is_being_emptied(now):
             self.damage.append(f"it ends at message {now.last_seq}, but had {before.kept_seq}")
         if self._folder.name in UNBROKEN_STREAMS:
             self.damage += [f"messages after msgs/{index}.blk are missing" for index in rules.holes(before, now.blocks)]
@@ -120,6 +120,12 @@ class _LogReader:
             kept_seq=min(snapshot_seq, now.last_seq) if self._is_clustered else now.last_seq,
             keys=rules.lasting_keys(before, now.last_seq, keys, self._changed_at) if now.last_seq >= before.last_seq else {},
         )
+
+    def _is_being_emptied(self, now: Log) -> bool:
+        """Tell whether the server has stopped within a purge, before the tombstone with the last sequence was in its place."""
+        newest = max(now.blocks, default=0)
+        has_begun_block = newest > max(self.before.blocks, default=0) and not now.blocks[newest].size
+        return has_begun_block or any(self._folder.glob("__*msgs__"))
 
     def read_raft(self, snapshots: dict[str, int]) -> Log:
         """Add the last sequence by this group's snapshot to `snapshots`, under the folder of the group's stream."""

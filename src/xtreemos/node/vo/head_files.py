@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.fabric.natsserver import SLACK_US, argv, gate_env
+from xtreemos.fabric.natsserver import SLACK_US, command, gate_env
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
@@ -121,4 +121,4 @@ def server_folder(paths: NodePaths, config: NodeConfig) -> Path:
 def service_rows(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     """Return the supervisor's row for the server of a head; none on other machines."""
     found = [path for vo in config.vos if not config.core and (path := HeadFiles.of(paths, vo).server_config).exists()]
-    return [{"name": "nats-server", "argv": argv(path), "env": gate_env(), "slack_us": SLACK_US} for path in found[:1]]
+    return [{"name": "nats-server", "argv": command(path), "env": gate_env(), "slack_us": SLACK_US} for path in found[:1]]

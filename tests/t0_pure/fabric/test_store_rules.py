@@ -1,0 +1,165 @@
+"""Which stores count as damaged, and which replica is the odd one."""
+
+from __future__ import annotations
+
+import json
+import struct
+
+import pytest
+
+from xtreemos.fabric.store import blocks, damage, gate, highwayhash, ledger, replicas
+from xtreemos.fabric.store.replicas import Replica, StreamId
+
+TTL = b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n"
+LOG = StreamId("A", "JOBLOG")
+
+
+def test_the_hash_has_the_values_of_its_reference_implementation():
+    key = bytes(range(32))
+    found = [int.from_bytes(highwayhash.digest(key, bytes(range(size))), "little") for size in (0, 1, 2)]
+    assert found == [0x907A56DE22C26E53, 0x7EAB43AAC7CDDD78, 0xB8D0569AB0B53D62]
+
+
+class Stream:
+    """Writes the files of a lone server's stream."""
+
+    def __init__(self, tmp_path, name="KV_vo"):
+        self.store, self.name = tmp_path / "alone", name
+        self.folder = self.store / "jetstream/A/streams" / name
+        (self.folder / "msgs").mkdir(parents=True)
+        self.create("first")
+
+    def create(self, when):
+        settings = json.dumps({"Created": when}).encode()
+        (self.folder / "meta.inf").write_bytes(settings)
+        (self.folder / "meta.sum").write_text(blocks.checksum(self.name, settings).hex())
+
+    def path(self, index):
+        return self.folder / f"msgs/{index}.blk"
+
+    def write(self, index, *rows):
+        """Rows are (sequence, subject), or with headers as a third."""
+        data = b""
+        for seq, subject, *headers in rows:
+            place, head = struct.pack("<QQ", seq, 1), b"".join(headers)
+            body = subject + (struct.pack("<I", len(head)) + head if head else b"") + b"value"
+            data += struct.pack("<I", 30 + len(body) | bool(head) << 31) + place + struct.pack("<H", len(subject)) + body
+            data += blocks.checksum(f"{self.name}-{index}", place + subject + head + b"value")
+        self.path(index).write_bytes(data)
+
+    def found(self, **how):
+        return gate.describe(gate.check(self.store, is_thorough=True, **how))
+
+
+@pytest.fixture
+def bucket(tmp_path):
+    one = Stream(tmp_path)
+    one.write(1, (1, b"a"), (2, b"b"), (3, b"c", TTL))
+    one.write(2, (4, b"a"), (5, b"d"))
+    assert not one.found()
+    return one
+
+
+def test_every_flipped_bit_and_every_truncation_of_a_surveyed_block_is_found(bucket):
+    whole = bucket.path(2).read_bytes()
+    for at in range(len(whole)):
+        for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]):
+            bucket.path(2).write_bytes(damaged)
+            assert bucket.found(), at
+    bucket.path(2).write_bytes(whole)
+    assert not bucket.found()
+
+
+def test_no_torn_tail_is_damage(bucket):
+    synced, before = bucket.path(2).stat().st_size, ledger.load(bucket.store)
+    bucket.write(2, (4, b"a"), (5, b"d"), (6, b"e"), (7, b"f"))
+    whole = bucket.path(2).read_bytes()
+    for at in range(synced, len(whole)):
+        for torn in (whole[:at], whole[:at].ljust(len(whole), b"\0")):
+            ledger.save(bucket.store, before)
+            bucket.path(2).write_bytes(torn)
+            assert not bucket.found(), at
+
+
+def test_a_missing_block_is_damage_only_if_it_had_a_key_that_must_be_there(bucket):
+    bucket.path(1).unlink()
+    assert "1 keys are missing" in bucket.found()
+    bucket.write(3, (6, b"b"))
+    assert not bucket.found(), "a has a later revision, c has expired, and b is rewritten"
+
+
+def test_a_key_may_be_gone_with_its_marker_while_no_survey_ran(bucket):
+    bucket.path(1).unlink()
+    bucket.write(3, (7, b"d"))
+    assert not bucket.found(), "message 6 may have deleted b"
+
+
+def test_the_job_log_may_lose_its_beginning_but_not_its_middle(tmp_path):
+    log = Stream(tmp_path, "JOBLOG")
+    for index in (1, 2, 3):
+        log.write(index, (index, b"log"))
+    assert not log.found()
+    log.path(2).unlink()
+    assert "are missing" in log.found()
+    log.path(1).unlink()
+    assert not log.found()
+
+
+def test_a_purge_that_a_crash_has_interrupted_is_no_damage(tmp_path):
+    log = Stream(tmp_path, "SUBMIT")
+    log.write(1, (1, b"job"))
+    assert not log.found()
+    (log.folder / "msgs").rename(log.folder / "__msgs__")
+    assert not log.found()
+
+
+def test_a_restored_stream_and_a_damaged_ledger_are_no_damage(bucket):
+    bucket.path(2).unlink()
+    bucket.create("later")
+    assert not bucket.found()
+    ledger.path_of(bucket.store).write_bytes(ledger.path_of(bucket.store).read_bytes()[:-1])
+    assert not bucket.found()
+
+
+def test_a_seal_is_void_once_a_server_has_written(bucket):
+    assert not bucket.found(seals=True)
+    bucket.write(1, (2, b"b"))
+    assert "while the node was down" in bucket.found()
+    bucket.write(3, (6, b"e"))
+    assert not bucket.found()
+
+
+def test_a_lone_server_sets_only_the_damaged_account_aside(bucket):
+    (other := bucket.store / "jetstream/B/streams/KV_vo").mkdir(parents=True)
+    bucket.path(2).unlink()
+    assert gate.admit(bucket.store)
+    assert other.exists()
+    assert damage.unrestored_accounts(bucket.store.parent) == {"A"}
+    assert (damage.newest_aside(bucket.store.parent) / "A/streams/KV_vo/msgs/1.blk").exists()
+
+
+def compared(*looks):
+    """Each look has the numbers of messages on n1, n2 and n3. Return the verdict of n1."""
+    comparison = replicas.Comparison()
+    for number, counts in enumerate(looks):
+        comparison.note("n1", {LOG: {f"n{at}": Replica(99, count) for at, count in enumerate(counts, 1)}}, number * 4.0)
+    return "short" if comparison.short else "different" if comparison.different else ""
+
+
+def test_only_a_replica_that_lastingly_lacks_what_two_others_have_is_replaced():
+    assert compared(*[(5, 9, 9)] * 4) == "short"
+    assert compared(*[(5, 9, 9)] * 3, (5, 5, 5)) == ""
+    assert compared(*[(count - 1, count, count) for count in range(20, 10, -1)]) == "", "the leader deletes first"
+    assert [compared(*[counts] * 4) for counts in ((9, 5, 5), (5, 9), (5, 7, 9))] == ["different"] * 3
+
+
+def test_a_store_is_given_up_only_beside_two_whole_ones():
+    def may(n2, n3, ailment=""):
+        return replicas.can_do_without("n1", {LOG: {"n2": Replica(9, 9)}}, {LOG: {"n2": n2, **n3}}, {"n2": "", "n3": ailment})
+
+    whole = Replica(9, 9)
+    assert may(whole, {"n3": whole})
+    assert not may(whole, {"n1": whole})
+    assert not may(whole, {"n3": whole}, "catching up")
+    assert not may(whole, {"n3": Replica(4, 4)})
+    assert not may(whole, {"n3": Replica(9, 5)})
