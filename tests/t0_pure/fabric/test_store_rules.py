@@ -23,9 +23,9 @@ def test_the_hash_has_the_values_of_its_reference_implementation():
 class Stream:
     """Writes the files of a lone server's stream."""
 
-    def __init__(self, tmp_path, name="KV_vo"):
+    def __init__(self, tmp_path, name="KV_vo", kind="streams"):
         self.store, self.name = tmp_path / "alone", name
-        self.folder = self.store / "jetstream/A/streams" / name
+        self.folder = self.store / "jetstream/A" / kind / name
         (self.folder / "msgs").mkdir(parents=True)
         self.create("first")
 
@@ -110,6 +110,18 @@ def test_a_purge_that_a_crash_has_interrupted_is_no_damage(tmp_path):
     log.write(1, (1, b"job"))
     assert not log.found()
     (log.folder / "msgs").rename(log.folder / "__msgs__")
+    assert not log.found()
+
+
+def test_a_raft_log_must_begin_where_its_snapshot_ends(tmp_path):
+    log = Stream(tmp_path, "_meta_", "_js_")
+    log.write(1, (1, b""), (2, b""))
+    log.write(2, (3, b""), (4, b""))
+    assert not log.found()
+    log.path(1).unlink()
+    assert "the entries 1 to 2 are in no snapshot" in log.found()
+    (log.folder / "snapshots").mkdir()
+    (log.folder / "snapshots/snap.1.2").write_bytes(b"state" + blocks.checksum("_meta_", b"state"))
     assert not log.found()
 
 

@@ -60,6 +60,8 @@ def test_a_core_node_with_flipped_bits_gets_a_new_store_and_nothing_is_lost():
         stores.flip(stores.blocks_of(stores.stream_folder(store, "JOBLOG"))[0], 25)
         grid.lab("start", "n3")
         whole_again(grid, "n3", store)
+        found = next(store.parent.glob("damaged/*/found.txt")).read_text()
+        assert [one.partition(":")[0] for one in found.split("; ")] == ["JOBLOG", "KV_pub", "KV_vo"]
 
         grid.lab("kill", "n1")  # the new store is one of the two that count now
         until(lambda: job in grid.sh("cd /; xos ps", node="n3").stdout.decode(), "a manager knows the job", 120)

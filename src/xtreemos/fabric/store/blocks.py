@@ -21,11 +21,12 @@ _SECTOR_BYTES: Final = 512
 
 
 class Record(NamedTuple):
-    """The bytes `start` to `end` of a block. Erased messages and tombstones have no subject."""
+    """The bytes `start` to `end` of a block. Erased messages and tombstones are no messages. The entries of a Raft log are, and have no subject."""
 
     start: int
     end: int
     seq: int
+    is_message: bool
     subject: bytes
     headers: bytes
 
@@ -45,7 +46,7 @@ def records(data: bytes, start: int = 0) -> Iterator[Record]:
         headers = b""
         if length & _HAS_HEADERS:
             headers = data[body + 4 : min(end, body + 4 + int.from_bytes(data[body : body + 4], "little"))]
-        yield Record(start, end, seq & ~_NO_MESSAGE, b"" if seq & _NO_MESSAGE else data[start + _HEAD.size : body], headers)
+        yield Record(start, end, seq & ~_NO_MESSAGE, not seq & _NO_MESSAGE, data[start + _HEAD.size : body], headers)
         start = end
 
 

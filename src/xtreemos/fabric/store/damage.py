@@ -64,4 +64,5 @@ def newest_aside(folder: Path) -> Path | None:
 def unrestored_accounts(folder: Path) -> set[str]:
     """Return the accounts whose streams a lone server has set aside, and which no store has again."""
     aside = {path.parent.name for path in (folder / ASIDE).glob("*/*/streams")}
-    return {account for account in aside if not any(folder.glob(f"*/jetstream/{account}/streams/KV_vo"))}
+    stores = [folder / "alone", *folder.glob("cluster*/")]  # the grid may have grown since
+    return {account for account in aside if not any((store / f"jetstream/{account}/streams/KV_vo").exists() for store in stores)}

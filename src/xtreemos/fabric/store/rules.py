@@ -29,7 +29,7 @@ def keys_in(records: Iterable[Record], since_seq: int) -> Keys:
     """Summarize the records of a bucket, which come in the order of their sequences."""
     newest, recent, was_rolled_up = dict[bytes, Record](), set[int](), False
     for record in records:
-        if record.subject:
+        if record.is_message:
             newest[record.subject] = record
             if record.seq > since_seq:
                 recent.add(record.seq)

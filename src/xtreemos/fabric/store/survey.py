@@ -201,7 +201,7 @@ class _LogReader:
             if (was_rewritten or self._hash_bytes_left > 0) and not blocks.is_intact(name, data, record):
                 break
             size, last_seq = record.end, max(last_seq, record.seq)
-            first_seq = first_seq or (record.seq if record.subject else 0)
+            first_seq = first_seq or (record.seq if record.is_message else 0)
         if size < len(data) and not blocks.may_be_torn(name, data, size):
             self.damage.append(f"msgs/{index}.blk has a wrong checksum at byte {size}")
         if self._is_bucket:
