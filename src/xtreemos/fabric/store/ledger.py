@@ -34,7 +34,7 @@ class Log(msgspec.Struct, frozen=True, kw_only=True):
     kept_seq: int = 0
     """The server never cuts the stream off before this sequence."""
     keys: dict[bytes, int] = {}
-    """Of a bucket: the revisions of keys that certainly had a value without an expiry."""
+    """Of a lone server's bucket: the revisions of keys that certainly had a value without an expiry."""
 
     @property
     def last_seq(self) -> int:

@@ -39,7 +39,7 @@ def keys_in(records: Iterable[Record], since_seq: int) -> Keys:
 
 def lost_keys(before: Log, last_seq: int, keys: Keys) -> int:
     """Return how many keys are certainly lost, or back at an older revision. Each write that has left no record may have deleted one."""
-    if last_seq < before.last_seq or keys.was_rolled_up:  # the server is replaying its Raft log, or a write has deleted many keys
+    if last_seq < before.last_seq or keys.was_rolled_up:  # another rule judges a shorter stream; a rollup deletes many keys
         return 0
     missing = sum(key not in keys.newest or keys.newest[key].seq < seq for key, seq in before.keys.items())
     return max(0, missing - (last_seq - before.last_seq - len(keys.recent)))

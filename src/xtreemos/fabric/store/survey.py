@@ -97,7 +97,7 @@ class _LogReader:
         self._is_clustered = is_clustered
         self._is_stream = folder.parent.name != RAFT_FOLDER
         self._hash_bytes_left = HASH_BYTES_MAX if is_thorough else QUICK_HASH_BYTES_MAX
-        self._is_bucket = folder.name.startswith("KV_")
+        self._tracks_keys = folder.name.startswith("KV_") and not is_clustered  # a replica may lose keys that it then replays
         self._records: list[blocks.Record] = []
         self._settings: dict[str, object] = {}
         self._changed_at = 0.0
@@ -118,7 +118,7 @@ class _LogReader:
         return msgspec.structs.replace(
             now,
             kept_seq=min(snapshot_seq, now.last_seq) if self._is_clustered else now.last_seq,
-            keys=rules.lasting_keys(before, now.last_seq, keys, self._changed_at) if now.last_seq >= before.last_seq else {},
+            keys=rules.lasting_keys(before, now.last_seq, keys, self._changed_at),
         )
 
     def _is_being_emptied(self, now: Log) -> bool:
@@ -188,7 +188,7 @@ class _LogReader:
             status = os.fstat(file.fileno())
             self._changed_at = max(self._changed_at, status.st_mtime)
             is_unchanged = (status.st_size, status.st_mtime_ns) == (known.size, known.modified_ns)
-            if is_unchanged and not self._is_thorough and not self._is_bucket:
+            if is_unchanged and not self._is_thorough and not self._tracks_keys:
                 return known, True
             data = file.read()
             if not is_unchanged:
@@ -204,6 +204,6 @@ class _LogReader:
             first_seq = first_seq or (record.seq if record.is_message else 0)
         if size < len(data) and not blocks.may_be_torn(name, data, size):
             self.damage.append(f"msgs/{index}.blk has a wrong checksum at byte {size}")
-        if self._is_bucket:
+        if self._tracks_keys:
             self._records += itertools.takewhile(lambda record: record.end <= size, blocks.records(data))
         return Block(size, zlib.crc32(memoryview(data)[:size]), first_seq, last_seq, status.st_mtime_ns), size == len(data)
