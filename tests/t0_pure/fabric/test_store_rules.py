@@ -106,7 +106,7 @@ def test_the_job_log_may_lose_its_beginning_but_not_its_middle(tmp_path):
 
 
 def test_a_purge_that_a_crash_has_interrupted_is_no_damage(tmp_path):
-    log = Stream(tmp_path, "SUBMIT")
+    log = Stream(tmp_path, "JOBSUB")
     log.write(1, (1, b"job"))
     assert not log.found()
     (log.folder / "msgs").rename(log.folder / "__msgs__")
