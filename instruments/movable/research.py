@@ -1,4 +1,7 @@
-"""Forty programs of researchers' batch scripts, with their usual defaults. tests/kits/survival.py tries them.
+"""45 programs of researchers' batch scripts, with their usual defaults. tests/kits/survival.py tries them.
+
+The first 40 were chosen from general knowledge; the last five were chosen before any was tried, as the most frequent other
+applications that Debian or conda-forge packages in 326 search hits for public Slurm and PBS scripts (a tie went by the alphabet).
 
 Each program reads four numbers, and prints one line for each. It is saved while it waits for the next number, with its pools,
 threads, servers and files open. tools/fetch/research-software.sh fetches the software, which jobs see in /opt.
@@ -99,6 +102,37 @@ _LAMMPS = r"""
         'velocity all create 3 87287' 'pair_style lj/cut 2.5' 'pair_coeff 1 1 1 1' 'fix 1 all nve' 'dump 1 all atom 50 dump.melt'
       while read n; do printf 'run %d00\nprint "$(pe)" append energies screen no\nshell "tail -n 1 energies"\n#%8000s\n' $n; done
     } | lmp -screen none
+"""
+_KRAKEN = r"""
+    mkdir -p db/taxonomy; printf '%s\t|\t%s\t|\t%s\t|\n' 1 1 'no rank' 2 1 species >db/taxonomy/nodes.dmp
+    printf '%s\t|\t%s\t|\t\t|\tscientific name\t|\n' 1 root 2 sample >db/taxonomy/names.dmp
+    sed '1s/$/|kraken:taxid|2/' genome.fa >library.fa
+    { kraken2-build --db db --no-masking --add-to-library library.fa; kraken2-build --db db --build; } >&2
+    reads | kraken2 --db db --threads 2 --output calls --report report /dev/stdin && cat calls report | cksum
+"""
+_BEDTOOLS = r"""
+    printf 'g\t50000\n' >sizes; bedtools makewindows -g sizes -w 1000 >windows.bed
+    reads | awk -v OFS='\t' '/^>/ { name = $0; next } { print "g", NR, NR + length, name }' |
+        bedtools intersect -a stdin -b windows.bed -wo >overlaps && cksum <overlaps
+"""
+_SILICON = r"""
+    printf '%s\n' "&control calculation='md', nstep=80, pseudo_dir='/opt/debian/usr/share/espresso/pseudo' /" \
+        '&system ibrav=2, celldm(1)=10.2, nat=2, ntyp=1, ecutwfc=8, nosym=.true. /' '&electrons /' '&ions /' \
+        ATOMIC_SPECIES 'Si 28.086 Si.pz-vbc.UPF' 'ATOMIC_POSITIONS alat' 'Si 0 0 0' 'Si 0.26 0.25 0.24' 'K_POINTS gamma' >silicon.in
+    # pw.x waits whenever nobody reads its report.
+    pw.x -in silicon.in | paced >silicon.out && grep -q 'JOB DONE' silicon.out && grep '^!' silicon.out | cksum
+"""
+_NCO = r"""
+    ncap2 -v -s 'defdim("time", 20); defdim("cell", 5000); heat[$time, $cell] = 0.0; heat = sin(array(0.0, 0.1, heat))' field.nc
+    # ncks waits whenever nobody reads its table.
+    ncks --trd -H field.nc | paced >table && ncwa -a time field.nc mean.nc && ncks -H mean.nc | cat table - | cksum
+"""
+_PACED = r"""
+    exec 3>&1 4<&0 </dev/null; set -o pipefail
+    paced() { # copies a part of its input for each number; the last line is printed when the pipeline has ended
+        for part in 1 2 3; do read -u 4; head -c 20000; echo read >&3; done
+        read -u 4; cat
+    }
 """
 _JAVA = """
     import java.util.stream.*;
@@ -346,4 +380,13 @@ WORKLOADS = (
         "debian",
         f"{_GENOME}    tail -n 1 genome.fa | cut -c 1-100 | sed '1i>q' >query.fa; reads | phmmer --tformat fasta --tblout hits query.fa - >log; grep -v '^#' hits | cksum",
     ),
+    _shell("Kraken 2", "debian", _GENOME + _KRAKEN),
+    _shell("Quantum ESPRESSO", "espresso", _PACED + _SILICON),
+    _shell(
+        "Bowtie 2",
+        "debian",
+        f"{_GENOME}    bowtie2-build genome.fa index >&2; reads | bowtie2 -p 2 -f -x index -U - -S out.sam && sort out.sam | cksum",
+    ),
+    _shell("NCO", "nco", _PACED + _NCO),
+    _shell("bedtools", "debian", _GENOME + _BEDTOOLS),
 )

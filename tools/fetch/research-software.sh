@@ -19,11 +19,14 @@ conda r r-base r-future r-data.table
 conda tools openjdk gromacs julia parallel
 conda lammps 'lammps=*=cpu*'
 conda octave octave
+conda espresso qe
+conda nco nco
 
-# conda-forge lacks the genome tools. They are unpacked, so that the software of running labs does not change.
-if [ ! -e "$folder/debian.done" ]; then
+# conda-forge lacks the genome tools and the pseudopotentials. They are unpacked, so that the software of running labs does not change.
+packages=(bwa samtools minimap2 hmmer kraken2 bowtie2 bedtools quantum-espresso-data libdivsufsort3 libhts3 libhtscodecs2 libdeflate0)
+if ! grep -qsxF "${packages[*]}" "$folder/debian.done"; then
 	archives=$(mktemp -d) && trap 'rm -rf "$archives"' EXIT
-	(cd "$archives" && apt-get -qq download bwa samtools minimap2 hmmer libdivsufsort3 libhts3 libhtscodecs2 libdeflate0)
+	(cd "$archives" && apt-get -qq download "${packages[@]}")
 	for archive in "$archives"/*.deb; do dpkg -x "$archive" "$folder/debian"; done
-	touch "$folder/debian.done"
+	echo "${packages[*]}" >"$folder/debian.done"
 fi

@@ -35,7 +35,7 @@ def test_pools_and_a_server_survive_a_migration_and_a_power_cut(lab):
 @pytest.mark.soak(case="research-programs")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, len(WORKLOADS), AT_ONCE))
-def test_forty_programs_survive_a_migration_and_a_power_cut(lab, first):
+def test_research_programs_survive_a_migration_and_a_power_cut(lab, first):
     for node in NODES:
         lab.out(f"mountpoint -q /opt || mount --bind {ROOT}/build/research /opt", user=None, node=node)
     assert_survive(Trial(lab, interval_s=40), WORKLOADS[first : first + AT_ONCE])
