@@ -45,18 +45,18 @@ from xtreemos.node.ssh.sshd import hang_up_all
 from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.supervisor.startup import Startup
-from xtreemos.node.vo import archive, head_files
+from xtreemos.node.vo import archive, head_files, known_vos
 from xtreemos.node.vo.joining import Place, say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
-from xtreemos.node.vo.runtime import load_credential, save_credential
+from xtreemos.node.vo.runtime import save_credential
 from xtreemos.node.volumes import home_binds, mounts
 from xtreemos.vo.client.cda_client import TOKEN_CONNECT_S, CdaClient, Issued, fetch_trust
-from xtreemos.vo.errors import BadKeyFile
 from xtreemos.vo.pki.authority_keys import (
     GridSecrets,
     VoSecrets,
     found_grid,
     has_grid_keys,
+    has_issuing_keys,
     issue_server,
     load_grid,
     new_server_key,
@@ -310,9 +310,10 @@ def check_no_namesake(paths: NodePaths, vo: str, root_sha256: bytes) -> None:
         check_name_free(load_grid_file(paths.dir), vo, root_sha256)
     if has_grid_keys(paths.private) and archive.was_name_used(paths, vo):  # other VOs' shares of volumes and topics go by the name
         raise OtherVo(f"a dissolved VO had the name {vo}, and a core node never serves a second VO of that name", "choose another name")
-    if is_node(paths) and vo in load_node(paths).vos:  # the grid file may have been lost
-        with contextlib.suppress(BadKeyFile):  # damaged credentials are replaced by joining again
-            check_root(vo, load_credential(paths.private / "vo" / vo).trust.root_sha256, root_sha256, ONE_PER_NAME)
+    if not is_node(paths) or (vo not in load_node(paths).vos and has_issuing_keys(paths.private / "vo" / vo)):
+        return  # an interrupted founding has left these keys
+    if known := known_vos.root_of(paths, vo):  # the grid file may have been lost
+        check_root(vo, known, root_sha256, ONE_PER_NAME)
 
 
 async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig, gives: Gives, core: bool) -> tuple[bool, bool]:

@@ -29,7 +29,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.core.service import CoreService
 from xtreemos.node.membership import vo_purge
-from xtreemos.node.vo import archive, authority
+from xtreemos.node.vo import archive, authority, known_vos
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.audit.audit_log import AuditRecord
 from xtreemos.vo.cda.members import vo_closure
@@ -79,8 +79,9 @@ class VoDissolution(Component):
         for entry in load_grid(node.paths.dir).vos.values() if node.paths.grid_json.exists() else ():
             if entry.vo in node.unserved:
                 node.spawn(self._watch(entry), f"end of {entry.vo}")
-            elif entry.vo not in node.config.vos and archive.is_dissolved(node.paths, entry.vo, entry.root_sha256):
-                node.spawn(self._remove(entry), f"removal of {entry.vo}")
+        for vo, root_sha256 in known_vos.roots(node.paths).items():
+            if vo not in node.config.vos and archive.is_dissolved(node.paths, vo, root_sha256):
+                node.spawn(self._remove(vo, root_sha256), f"removal of {vo}")
         while node.config.core:
             try:
                 await asyncio.to_thread(vo_purge.remove_deleted_accounts, node.paths, time.time() - LOOK_S)
@@ -133,15 +134,15 @@ class VoDissolution(Component):
                 await asyncio.wait_for(news.wait(), LOOK_S)
             news.clear()
 
-    async def _remove(self, entry: VoEntry) -> None:
-        paths, vo = self._node.paths, entry.vo
+    async def _remove(self, vo: str, root_sha256: bytes) -> None:
+        paths = self._node.paths
         if paths.purge_mark(vo).exists():  # the purge at this start has failed: restarting again and again would harm the other VOs
             return
         while True:
             try:
                 await asyncio.to_thread(vo_purge.delete_contents, paths, vo)
                 await self._delete_accounts(vo)
-                paths.purge_mark(vo).touch()
+                known_vos.mark_purge(paths, vo, root_sha256)
                 break
             except (XosError, OSError) as error:
                 log.warning("VO %s is not removed yet: %s", vo, error)

@@ -5,7 +5,7 @@ The VO's empty control groups are removed when xosd starts next (`node/membershi
 A purge runs while xosd has nothing open: in `xos leave --purge`, whose lock keeps the next xosd waiting, or in xosd as it starts. So xosd
 is never off the supervisor's list, and finishes a purge that was killed.
 
-Every step can be repeated. The VO's entry in `grid.json` goes last: until then no other VO of that name can be joined, so an
+Every step can be repeated. The purge's mark goes last: until then no other VO of that name can be joined, so an
 interrupted purge passes nothing on. Two things stay: the audit logs, in a folder named after the VO's root key, and the numbers
 of its accounts without their names, so that no uid is given twice.
 """
@@ -48,7 +48,7 @@ from xtreemos.node.output.saved_output import unsaved
 from xtreemos.node.renewing import STOP_S, end_process, renew
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage import store as usage
-from xtreemos.node.vo import archive
+from xtreemos.node.vo import archive, known_vos
 from xtreemos.node.vo.audit import files_of
 from xtreemos.node.vo.head_files import HeadFiles
 from xtreemos.node.vo.unix_accounts import drop_from_snapshot
@@ -75,10 +75,15 @@ class HoldsData(UsageError):
     code = "holds-data"
 
 
+def _root_of(paths: NodePaths, vo: str) -> bytes:
+    if (root := known_vos.root_of(paths, vo)) is None:
+        raise NotFound(f"this machine keeps nothing of a VO {vo}", "see `xos vo list`")
+    return root
+
+
 def check_known(paths: NodePaths, vo: str) -> None:
     """Raise unless this machine has, or has left, the VO as a plain resource."""
-    if vo not in load_grid(paths.dir).vos:
-        raise NotFound(f"this machine keeps nothing of a VO {vo}", "see `xos vo list`")
+    _root_of(paths, vo)
     if has_issuing_keys(paths.private / "vo" / vo) and not paths.purge_mark(vo).exists():  # the mark: the VO is dissolved
         raise UsageError(f"this machine has the issuing keys of VO {vo}, and a core node cannot be purged", "see `xos status`")
 
@@ -144,17 +149,17 @@ def purge(paths: NodePaths, vo: str) -> Path:
         TryLater: something could not be removed. The same call goes on from there.
     """
     assert vo not in load_node(paths).vos, "the machine has left the VO"
-    folder = archive.folder_of(paths, vo, load_grid(paths.dir).entry(vo).root_sha256)
+    root = _root_of(paths, vo)
     is_up = daemons.supervisor_pid(paths) is not None
     try:
         with _locked(paths):
-            paths.purge_mark(vo).touch()
+            known_vos.mark_purge(paths, vo, root)
             renew(paths, "xosd")  # it has the databases open, and keeps uids in memory; the next one waits for the lock
             _finish(paths, vo)
     finally:
         if is_up:
             start.up(paths)
-    return folder
+    return archive.folder_of(paths, vo, root)
 
 
 def finish_marked(paths: NodePaths) -> None:
@@ -183,9 +188,8 @@ def _locked(paths: NodePaths) -> Iterator[None]:
 
 def _finish(paths: NodePaths, vo: str) -> None:
     try:
-        if vo in load_grid(paths.dir).vos:  # else only the mark is left
-            _wait_servers_ended(paths, vo)
-            _purge(paths, vo)
+        _wait_servers_ended(paths, vo)
+        _purge(paths, vo)
         paths.purge_mark(vo).unlink()
     except (OSError, sqlite3.Error) as error:
         raise TryLater(f"not everything of VO {vo} is removed: {error}", f"try again: xos leave --purge {vo}") from error
@@ -240,7 +244,7 @@ def _wait_servers_ended(paths: NodePaths, vo: str) -> None:
 
 
 def _purge(paths: NodePaths, vo: str) -> None:
-    grid, disks = load_grid(paths.dir), _further_disks(paths, vo)
+    root, disks = _root_of(paths, vo), _further_disks(paths, vo)
     with contextlib.closing(Accounts(paths.private / "accounts.sqlite")) as accounts:
         uids = {one.uid for one in accounts.all() if one.vo == vo}
         _kill_processes(uids)
@@ -248,7 +252,7 @@ def _purge(paths: NodePaths, vo: str) -> None:
         home_binds.unbind_all(vo)
         mounts.abandon_all(paths, vo)
         mounts.take_away(str(GRID_FILES / vo))
-        _archive_audits(paths, vo, archive.make(paths, vo, grid.entry(vo).root_sha256))
+        _archive_audits(paths, vo, archive.make(paths, vo, root))
         with contextlib.closing(NodeStore(paths.private / "jobs.sqlite")) as store:
             attempts = _folders_of(paths, store.keys_of(vo))
             on_disks = [disk / name for disk in disks for name in ON_A_DISK]
@@ -265,7 +269,8 @@ def _purge(paths: NodePaths, vo: str) -> None:
         folders.forget_vo(paths, vo)
         drop_from_snapshot(paths, vo)
         accounts.retire(vo)
-    save_grid(paths.dir, without_vo(grid, vo))
+    if paths.grid_json.exists():
+        save_grid(paths.dir, without_vo(load_grid(paths.dir), vo))
 
 
 def _places(paths: NodePaths, vo: str, uids: Collection[int]) -> Iterator[Path]:

@@ -30,9 +30,10 @@ from xtreemos.node.membership import vo_purge
 from xtreemos.node.membership.erasures import due_of
 from xtreemos.node.start import check_no_namesake
 from xtreemos.node.usage.store import UsageStore
+from xtreemos.node.vo import known_vos
 from xtreemos.node.vo.audit import audit_lines
 from xtreemos.vo.audit.audit_log import Audit, AuditRecord
-from xtreemos.vo.records.grid_file import GridFile, OtherVo, VoEntry, load_grid, save_grid
+from xtreemos.vo.records.grid_file import GridFile, OtherVo, VoEntry, load_grid, save_grid, without_vo
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.fuse.errors import FuseError
 
@@ -213,6 +214,42 @@ def test_xosd_waits_for_a_purge_and_finishes_it_if_it_was_killed(paths, tmp_path
         purge()
     xosd.join()
     assert [path.parent.parent.name for path in traces(tmp_path, "chem")] == ["audits"]
+
+
+@pytest.mark.parametrize("loss", ["deleted", "rebuilt"])
+@pytest.mark.parametrize("step", ["_archive_audits", "drop_from_snapshot"], ids=["early", "after-the-keys"])
+def test_an_interrupted_purge_is_finished_after_the_loss_of_the_grid_file(paths, tmp_path, monkeypatch, loss, step):
+    with monkeypatch.context() as patch:
+        patch.setattr(vo_purge, step, MagicMock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            purge()
+    if loss == "deleted":
+        paths.grid_json.unlink()
+    else:
+        save_grid(paths.dir, without_vo(load_grid(paths.dir), "chem"))
+    with pytest.raises(OtherVo):
+        check_no_namesake(paths, "chem", b"n" * 32)
+    vo_purge.finish_marked(paths)
+    assert [path.parent.name for path in traces(tmp_path, "chem")] == [f"chem.{'72' * 8}"]
+    check_no_namesake(paths, "chem", b"n" * 32)
+
+
+def test_the_empty_mark_of_an_earlier_release_is_enough_for_a_purge(paths, tmp_path):
+    paths.purge_mark("chem").touch()
+    paths.grid_json.unlink()
+    vo_purge.finish_marked(paths)
+    assert [path.parent.parent.name for path in traces(tmp_path, "chem")] == ["audits"]
+
+
+def test_a_left_vo_is_known_by_its_credentials_after_the_loss_of_the_grid_file(paths, tmp_path, monkeypatch):
+    credential = SimpleNamespace(trust=SimpleNamespace(root_sha256=b"r" * 32))
+    monkeypatch.setattr(known_vos, "load_credential", lambda _folder: credential)
+    paths.grid_json.unlink()
+    assert known_vos.roots(paths) == dict.fromkeys(VOS, b"r" * 32)
+    with pytest.raises(OtherVo):
+        check_no_namesake(paths, "chem", b"n" * 32)
+    purge()
+    assert [path.parent.name for path in traces(tmp_path, "chem")] == [f"chem.{'72' * 8}"]
 
 
 def test_a_mark_purges_no_vo_that_the_node_serves(paths, tmp_path):
