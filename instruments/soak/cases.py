@@ -129,7 +129,7 @@ CASES = (
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/parallel/test_parts_soak.py", 90, 30),
     Case("flow-deaths", f"<|XOS_DEATHS=xosd,n2> {T5}/faults/test_flow_deaths.py", 60, 30),
     Case("outages", f"{OWN_T5}/faults/test_outages.py", 90),
-    Case("damage", f"XOS_DAMAGE=<all|short> {OWN} -rP tests/t2_conformance tests/t3_scenarios tests/t5_system", 180, 30),
+    Case("damage", f"XOS_DAMAGE=<all|short> {OWN} -rP tests/t0_pure tests/t2_conformance tests/t3_scenarios tests/t5_system", 180, 30),
     Case("planted-errors", f"{JOB_FAULTS} --plant --core 1 --timeout 90", 30),
     Case("random-faults", f"{JOB_FAULTS} {JOB_FAULT_SIZES}", 240, 90),
     Case("power-cuts", f"{T5}/faults/test_power_cuts.py", 70),

@@ -19,7 +19,7 @@ import xtreemos.foundation.pinning  # noqa: F401  # first: it refuses a process 
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.identity import accounts
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.util import formats
+from xtreemos.foundation.util import databases, formats
 from xtreemos.node.config import load_node
 from xtreemos.node.jobs import attempt_store
 from xtreemos.node.usage import store as usage_store
@@ -30,7 +30,7 @@ from xtreemos.xtreemfs.mrc.store.database import Snapshot, check_format
 from xtreemos.xtreemfs.osd.model import FORMAT as DISK_FORMAT
 from xtreemos.xtreemfs.osd.model import NAME_FILE, DiskName
 
-_NOT_OURS_TO_TELL = (NotFound, UsageError, StoreBroken, OSError, msgspec.MsgspecError, sqlite3.Error, lmdb.Error)
+_NOT_OURS_TO_TELL = (NotFound, UsageError, StoreBroken, OSError, msgspec.MsgspecError, sqlite3.Error, lmdb.Error, *databases.ERRORS)
 
 
 def refuse_newer(paths: NodePaths) -> None:
@@ -59,6 +59,7 @@ def _looks(paths: NodePaths) -> Iterator[Callable[[], object]]:
 
 
 def _look_at_database(path: Path, query: str, known: int) -> None:
+    databases.check_header(path)
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
         for (held,) in db.execute(query):
             formats.refuse_newer(path, int(held), known)

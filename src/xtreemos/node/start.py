@@ -23,6 +23,7 @@ from xtreemos.fabric.natsserver import write_config
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.names import check_full_node, check_node, check_vo
+from xtreemos.node import repairs, spares
 from xtreemos.node.config import NodeConfig, complaints, is_node, load_node, save_node
 from xtreemos.node.console import switch as console
 from xtreemos.node.core.certificate import renew_server_certificate
@@ -84,11 +85,23 @@ def _refuse_half_restored(paths: NodePaths) -> None:
         raise UsageError("the restore of this node is unfinished", "repeat `xos core restore`")
 
 
+def repair(paths: NodePaths) -> None:
+    """Restore the node's damaged files before a start, and tell the owner."""
+    moment = spares.Moment.RESTART if supervise.read_pids(str(paths.run)) else spares.Moment.COLD_START
+    for line in repairs.repair_files(paths, moment):
+        say(line)
+
+
 def found(paths: NodePaths, name: str, address: str, grid_name: str) -> None:
     """Make this machine the first core node of a new grid."""
     _refuse_half_restored(paths)
     check_full_node(name)
     check_vo(grid_name)
+    if (paths.private / "jobs.sqlite").exists() and any(paths.private.glob("vo/*/node.secret")):  # new keys would replace the grid's
+        raise UsageError(
+            f"{paths.private / 'node.json'} is missing, but this machine has been a node",
+            f"restore that file from a backup, or move {paths.private} away and join again",
+        )
     grid = found_grid(grid_name, int(time.time()))
     save(paths.private, grid)
     key, pem = new_server_key()
@@ -137,6 +150,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     )
 
     _refuse_half_restored(paths)
+    repair(paths)
     refuse_newer(paths)
     config = load_node(paths)
     if config.rootless is not None:
@@ -170,6 +184,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     for row in address_ranges.examine(paths, config)[1]:
         if row.state != "ok":
             say(f"{row.detail}; {row.mend}")
+    repair(paths)  # the start may have written files that have no spare copy yet
     return status
 
 
@@ -219,6 +234,7 @@ def down(paths: NodePaths) -> bool:
     if not running:
         address_ranges.end(paths)  # all processes of the node may have been killed
         return False
+    repair(paths)  # the owner's last changes must not look like damage at the next start
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
     try:
@@ -359,6 +375,7 @@ def one_fabric(paths: NodePaths, config: NodeConfig, trust: Trust) -> NodeConfig
             f"this machine carries the fabric of another grid than that of VO {trust.vo}", "join as a plain resource: without --core"
         )
     down(paths)
+    spares.spare_of(paths.private / "node.json").unlink(missing_ok=True)
     (paths.private / "node.json").unlink()  # first: if this is cut short, `xos up` founds a grid again
     shutil.rmtree(paths.fabric)
     return msgspec.structs.replace(config, grid="", core=False, founder=False)

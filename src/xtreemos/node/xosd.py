@@ -17,6 +17,7 @@ from pathlib import Path
 from xtreemos.errors import XosError
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node import repairs, spares
 from xtreemos.node.config import carries, load_node
 from xtreemos.node.context import Node
 from xtreemos.node.daemons import refresh_services
@@ -33,6 +34,7 @@ class Xosd:
 
     def __init__(self, directory: Path) -> None:
         vo_purge.finish_marked(NodePaths(directory))  # blocks; nothing else runs yet
+        repairs.repair_databases(NodePaths(directory))
         self._node = Node(NodePaths(directory), refresh_services)
         features = Features
         if self._node.config.rootless:
@@ -48,6 +50,7 @@ class Xosd:
             loop.add_signal_handler(number, node.stopping.set)
         await self._start()
         log.info("node %s serves %s", node.config.name, ", ".join(node.vos) or "no VO yet")
+        node.spawn(repairs.watch(node.paths), "spare copies")
         await node.stopping.wait()
         for component in self._features.components:
             component.close()
@@ -117,6 +120,8 @@ def main() -> int:
         os._exit(await Xosd(directory).main())  # else threads would be waited for that look into a file system whose server is away
 
     try:
+        for line in repairs.repair_files(NodePaths(directory), spares.Moment.RESTART):
+            log.warning("%s", line)
         load_roles()
         return run_daemon(run())
     except XosError as error:

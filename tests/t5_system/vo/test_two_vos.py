@@ -291,7 +291,8 @@ def test_jobs_that_a_removed_node_ends_are_lost_and_start_again(both):
 
 def damage(grid):
     """Have n2 start with keys of chem that cannot be read."""
-    grid.file("n2", "/var/lib/xtreemos/node/vo/chem/node.secret").write_bytes(b"?")
+    for name in ("node.secret.spare", "node.secret", "node.secret.spare"):  # xosd may renew the spare in between
+        grid.file("n2", f"/var/lib/xtreemos/node/vo/chem/{name}").write_bytes(b"?")
     grid.out("xos up --restart", user=None, node="n2")
 
 

@@ -354,6 +354,7 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
     from xtreemos.node.config import is_node
     from xtreemos.vo.pki.authority_keys import has_grid_keys
 
+    start.repair(paths)
     if is_node(paths):
         settle_address(paths, address)
     else:

@@ -3,15 +3,20 @@
 A number is a local matter: the grid's file system stores VO identity. It is never reused, because files, keyrings or processes of its
 former owner may still be here. A user's own group has the user's number; groups of a VO have numbers out of the same range. Only members are entered, and only by whoever decides
 membership: a *lookup* of a name must never make an account (else guessing names would). SQLite, one writer per node.
+
+A lost, damaged or older table would give a number to a second owner. So each change is also written to a spare copy with a
+checksum, and `repair` compares the two before the table is opened.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import sqlite3
+import zlib
 from collections.abc import Container, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -20,7 +25,10 @@ import msgspec
 
 from xtreemos import names
 from xtreemos.errors import XosError
-from xtreemos.foundation.util import formats
+from xtreemos.foundation.util import databases, formats
+from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
+
+log = logging.getLogger(__name__)
 
 PASSWD = Path("/etc/passwd")
 GROUP = Path("/etc/group")
@@ -111,6 +119,7 @@ class Accounts:
 
     def __init__(self, path: Path, *, passwd: Path = PASSWD, group: Path = GROUP, directory: Container[int] = ()) -> None:
         """`directory` has the numbers of the machine's directory service."""
+        self._path = path
         self._directory = directory
         self._files = (passwd, group)
         self._db = sqlite3.connect(path, isolation_level=None)
@@ -175,6 +184,7 @@ class Accounts:
         except BaseException:
             self._db.execute("ROLLBACK")
             raise
+        _write_spare(self._path, _rows_of(self._db))
         return numbers
 
     def _next(self, local_ids: set[int]) -> int:
@@ -229,11 +239,13 @@ class Accounts:
         self._db.execute(MAPPINGS)
         self._db.execute("INSERT OR REPLACE INTO mapping VALUES (?, ?, ?, ?, ?)", mapping)
         self._mappings[mapping.user, mapping.vo] = mapping
+        _write_spare(self._path, _rows_of(self._db))
 
     def remove_mapping(self, user: str, vo: str) -> None:
         """Remove an existing offer."""
         self._db.execute("DELETE FROM mapping WHERE user = ? AND vo = ?", (user, vo))
         del self._mappings[user, vo]
+        _write_spare(self._path, _rows_of(self._db))
 
     def all(self) -> list[Account]:
         """Everybody ever entered, by grid uid. Local uids are never listed: a purge kills the processes of these numbers."""
@@ -252,10 +264,106 @@ class Accounts:
         self._db.execute("UPDATE account SET user = uid, vo = '' WHERE vo = ?", (vo,))
         self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         self._uids.clear()
+        _write_spare(self._path, _rows_of(self._db))
 
     def close(self) -> None:
         """Close the file."""
         self._db.close()
+
+
+class _Rows(msgspec.Struct, frozen=True):
+    """The rows of the tables of these names."""
+
+    account: list[tuple[int, str, str]]
+    team: list[tuple[int, str, str]]
+    mapping: list[tuple[str, str, str, int, int]]
+
+    def has_numbers_of(self, spare: _Rows) -> bool:
+        """Tell whether each number of the spare has the same owner here, or is retired. The table is written first."""
+        for own, others in ((set(self.account), spare.account), (set(self.team), spare.team)):
+            if not all(row in own or (row[0], str(row[0]), "") in own for row in others):
+                return False
+        return True
+
+
+class _Spare(msgspec.Struct, frozen=True):
+    rows: _Rows
+    crc32: int
+
+
+def _spare_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}.spare")
+
+
+def _rows_of(db: sqlite3.Connection) -> _Rows:
+    has_mappings = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'mapping'").fetchone()
+    return _Rows(
+        db.execute("SELECT uid, user, vo FROM account").fetchall(),
+        db.execute("SELECT gid, name, vo FROM team").fetchall(),
+        db.execute("SELECT user, vo, account, uid, accepted FROM mapping").fetchall() if has_mappings else [],
+    )
+
+
+def _write_spare(path: Path, rows: _Rows) -> None:
+    try:
+        write_atomically(_spare_of(path), formats.to_json(_Spare(rows, zlib.crc32(msgspec.msgpack.encode(rows)))))
+    except OSError as error:  # the table has the change, and the next `repair` copies it
+        log.warning("the spare copy of %s is not up to date: %s", path, error)
+
+
+def _read_spare(path: Path) -> _Rows | None:
+    with suppress(FileNotFoundError, ValueError, formats.NewerFormat):
+        spare = formats.from_json(_spare_of(path), _spare_of(path).read_bytes(), _Spare)
+        return spare.rows if spare.crc32 == zlib.crc32(msgspec.msgpack.encode(spare.rows)) else None
+    return None
+
+
+def _read_table(path: Path) -> _Rows | None:
+    """Return None if the file is missing, empty or damaged."""
+    if not path.exists():
+        return None
+    try:
+        databases.check_header(path)
+        with closing(sqlite3.connect(path)) as db:
+            databases.check(db)
+            formats.refuse_newer(path, db.execute(FORMAT_QUERY).fetchone()[0], FORMAT)
+            return _rows_of(db)
+    except databases.ERRORS as error:
+        if not databases.is_damage(error):
+            raise
+        return None
+
+
+def repair(path: Path) -> str:
+    """Rebuild a table that nobody has open from its spare copy if need be, and say so; "" if it was sound.
+
+    Raises:
+        OSError, sqlite3.Error: such as a full disk. NewerFormat.
+    """
+    spare, held = _read_spare(path), _read_table(path)
+    if spare is not None and (held is None or not held.has_numbers_of(spare)):
+        _rebuild(path, spare)
+        return f"{path} was missing, damaged or out of date, and was rebuilt from its spare copy"
+    said = ""
+    if spare is not None and held is not None and set(held.mapping) - set(spare.mapping):  # an offer opens a local account
+        held = msgspec.structs.replace(held, mapping=[row for row in held.mapping if row in spare.mapping])
+        _rebuild(path, held)
+        said = f"{path} had offers of local accounts that its spare copy lacks; they are withdrawn"
+    if held is not None and held != spare:
+        _write_spare(path, held)
+    return said
+
+
+def _rebuild(path: Path, rows: _Rows) -> None:
+    """An interruption leaves a file that the next `repair` rebuilds again."""
+    databases.remove(path)
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.executescript(f"BEGIN;{SCHEMA}{MAPPINGS};PRAGMA user_version = {FORMAT};")
+        db.executemany("INSERT INTO account VALUES (?, ?, ?)", rows.account)
+        db.executemany("INSERT INTO team VALUES (?, ?, ?)", rows.team)
+        db.executemany("INSERT INTO mapping VALUES (?, ?, ?, ?, ?)", rows.mapping)
+        db.execute("COMMIT")
+    sync_path(path.parent)
 
 
 def local_accounts(passwd: Path = PASSWD, group: Path = GROUP) -> tuple[set[str], set[int]]:

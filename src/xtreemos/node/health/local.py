@@ -11,6 +11,7 @@ from cryptography import x509
 
 from xtreemos.fabric import diskroom
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node import repairs
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.core import store
 from xtreemos.node.supervisor.older import older_daemons
@@ -47,6 +48,8 @@ def warnings(paths: NodePaths, config: NodeConfig, vo: str, now_at: float) -> se
         found.add("web-certificate")
     if older_daemons(paths):
         found.add("upgrade")
+    if repairs.notes_of(paths).exists():
+        found.add("repaired")
     return found | store.troubles(server_folder(paths, config))
 
 

@@ -89,6 +89,12 @@ TROUBLES: Final = {
         "a store that lacks messages is replaced once all three are up; if the warning stays, see `xos vo recover --help`",
         "stores",
     ),
+    "repaired": Trouble(
+        "warn",
+        "damaged files of the node were repaired",
+        "read /var/lib/xtreemos/node/repairs there, check the disk, and delete that file",
+        "stores",
+    ),
     "audit": Trouble(
         "warn",
         "the audit logs are large and never expire",

@@ -18,7 +18,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -31,7 +31,7 @@ from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import XosError
-from xtreemos.foundation.util import formats
+from xtreemos.foundation.util import databases, formats
 from xtreemos.names import LINK_MARK, without_tasks
 
 SCHEMA_VERSION = 2
@@ -160,6 +160,27 @@ def _attempt(row: Sequence[Any]) -> Attempt:
         job, number, origin, vo, user, name, AttemptState(state), record, bool(leased), life, bool(fenced),
         accepted, started, ended, cause, reason, decoded, bool(outbox), (ancestors or "").rpartition(" ")[2].removesuffix(LINK_MARK),
     )  # fmt: skip
+
+
+def check(path: Path) -> None:
+    """Raise one of `databases.ERRORS` for damage that would fail the node's start or its later calls. Raises NewerFormat."""
+    databases.check_header(path)
+    with closing(sqlite3.connect(path)) as db:
+        databases.check(db)
+        if not db.execute("SELECT 1 FROM sqlite_master").fetchone():
+            return
+        meta = dict(db.execute("SELECT key, value FROM meta").fetchall())
+        if not {"version", "store"} <= meta.keys() or not all(str(meta[key]).isdigit() for key in meta.keys() - {"store"}):
+            raise databases.DamagedError("the table meta is incomplete")
+        formats.refuse_newer(path, int(meta["version"]), SCHEMA_VERSION)
+        for (state,) in db.execute("SELECT DISTINCT state FROM attempt"):
+            AttemptState(state)
+        names = {name for (name,) in db.execute("SELECT name FROM pragma_table_info('attempt')")}
+        if not all(map(str.islower, names)) or ("vo" in names) == (meta["version"] == "1"):
+            raise databases.DamagedError("the columns are not those of the store's version")
+        columns = _COLUMNS.replace(" vo,", " '',").replace("ancestors", "NULL")  # an older store lacks these
+        for row in db.execute(f"SELECT {columns} FROM attempt WHERE state IN ('accepted', 'starting') OR outbox = 1"):  # noqa: S608
+            _attempt(row)
 
 
 def fence_name(vo: str, manager: str) -> str:

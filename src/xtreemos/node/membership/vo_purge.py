@@ -38,7 +38,7 @@ from xtreemos.foundation.linux.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.paths import GRID_FILES, SEATS, NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.names import unix_name
-from xtreemos.node import daemons, start
+from xtreemos.node import daemons, repairs, spares, start
 from xtreemos.node.admission import reservations
 from xtreemos.node.config import load_node
 from xtreemos.node.folders import store as folders
@@ -245,6 +245,7 @@ def _wait_servers_ended(paths: NodePaths, vo: str) -> None:
 
 def _purge(paths: NodePaths, vo: str) -> None:
     root, disks = _root_of(paths, vo), _further_disks(paths, vo)
+    repairs.repair_databases(paths)
     with contextlib.closing(Accounts(paths.private / "accounts.sqlite")) as accounts:
         uids = {one.uid for one in accounts.all() if one.vo == vo}
         _kill_processes(uids)
@@ -271,6 +272,7 @@ def _purge(paths: NodePaths, vo: str) -> None:
         accounts.retire(vo)
     if paths.grid_json.exists():
         save_grid(paths.dir, without_vo(load_grid(paths.dir), vo))
+    repairs.repair_files(paths, spares.Moment.RUNNING)  # no spare copy may bring the VO's grants back
 
 
 def _places(paths: NodePaths, vo: str, uids: Collection[int]) -> Iterator[Path]:

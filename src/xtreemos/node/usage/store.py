@@ -15,7 +15,7 @@ import msgspec
 from xtreemos.aem.usage.machine import Mark, Step
 from xtreemos.aem.usage.model import KEPT_DAYS, REPORT_ROWS_MAX, Period, Report, Row, Size, Totals
 from xtreemos.foundation.linux.cgroup_paths import Account
-from xtreemos.foundation.util import formats
+from xtreemos.foundation.util import databases, formats
 
 log = logging.getLogger(__name__)
 
@@ -51,16 +51,6 @@ def _totals(blob: bytes) -> Totals:
     return msgspec.msgpack.decode(blob, type=Totals)
 
 
-class _DamagedError(Exception):
-    """SQLite's own check has found a fault."""
-
-
-def _is_damage(error: Exception) -> bool:
-    if isinstance(error, sqlite3.Error):  # the module's own errors have no code; it raises one for text that is not UTF-8
-        return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-    return True
-
-
 class UsageStore:
     """All methods block, and raise sqlite3.Error, or msgspec.DecodeError for a damaged value. Call them from one thread at a time."""
 
@@ -68,8 +58,8 @@ class UsageStore:
         """Open or create a store. A damaged file is renamed to NAME.damaged, and a new store takes its place."""
         try:
             self._open(path)
-        except (sqlite3.DatabaseError, msgspec.DecodeError, _DamagedError) as error:
-            if not _is_damage(error):
+        except databases.ERRORS as error:
+            if not databases.is_damage(error):
                 raise
             log.warning("%s is damaged (%s); usage is counted in a new file", path, error)
             path.replace(path.with_name(f"{path.name}.damaged"))
@@ -77,6 +67,7 @@ class UsageStore:
 
     def _open(self, path: Path) -> None:
         path.touch(0o600)
+        databases.check_header(path)
         with contextlib.ExitStack() as failed:
             self._db = failed.enter_context(contextlib.closing(sqlite3.connect(path, check_same_thread=False)))
             formats.refuse_newer(path, self._db.execute(FORMAT_QUERY).fetchone()[0], FORMAT)
@@ -90,8 +81,7 @@ class UsageStore:
 
     def _check(self) -> None:
         """Raise now for damage that would fail every later call. SQLite has no checksums, so the values are decoded too."""
-        if (verdict := self._db.execute("PRAGMA integrity_check(1)").fetchone()[0]) != "ok":
-            raise _DamagedError(verdict)
+        databases.check(self._db)
         self.mark()
         for (blob,) in self._db.execute("SELECT totals FROM total").fetchall():
             _totals(blob)

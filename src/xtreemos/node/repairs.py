@@ -1,0 +1,79 @@
+"""Repairs a node's own damaged files, and keeps a note of each repair until the owner deletes it: the disk may be failing.
+
+Small files come back from `spares`, and the table of uids from its own spare. The job store is begun anew, so the job managers
+take its attempts for lost. The usage store and the file system's servers repair their files themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sqlite3
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from xtreemos.foundation.identity import accounts
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.util import databases
+from xtreemos.node import spares
+from xtreemos.node.jobs import attempt_store
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 5.0
+NOTES_BYTES_MAX: Final = 1 << 20
+
+
+def notes_of(paths: NodePaths) -> Path:
+    """Return the file that has a line for each repair."""
+    return paths.private / "repairs"
+
+
+def repair_files(paths: NodePaths, moment: spares.Moment) -> list[str]:
+    """Examine the small files, and return a line for each repair. Blocks."""
+    return _noted(paths, spares.examine(paths, moment))
+
+
+def repair_databases(paths: NodePaths) -> None:
+    """Examine the table of uids and the job store, which nobody may have open. Blocks. Raises NewerFormat."""
+    for name, repair in (("accounts.sqlite", accounts.repair), ("jobs.sqlite", _repair_jobs)):
+        try:
+            _log(_noted(paths, filter(None, [repair(paths.private / name)])))
+        except (OSError, sqlite3.Error) as error:  # such as a full disk; the file's user reports it if it cannot go on
+            log.warning("%s cannot be examined: %s", paths.private / name, error)
+
+
+def _repair_jobs(path: Path) -> str:
+    try:
+        if path.exists():
+            attempt_store.check(path)
+    except databases.ERRORS as error:
+        if not databases.is_damage(error):
+            raise
+        databases.remove(path)  # a kept copy would escape erasures and purges
+        return f"{path} was damaged, and is begun anew: the node has forgotten its jobs"
+    return ""
+
+
+async def watch(paths: NodePaths) -> None:
+    """Examine the small files for ever."""
+    while True:
+        await asyncio.sleep(LOOK_S)
+        _log(await asyncio.to_thread(repair_files, paths, spares.Moment.RUNNING))
+
+
+def _log(lines: Iterable[str]) -> None:
+    for line in lines:
+        log.warning("%s", line)
+
+
+def _noted(paths: NodePaths, found: Iterable[str]) -> list[str]:
+    if lines := list(found):
+        when = time.strftime("%Y-%m-%d %H:%M:%S")
+        with contextlib.suppress(OSError), notes_of(paths).open("a") as notes:  # the caller prints or logs the lines, too
+            if notes.tell() < NOTES_BYTES_MAX:
+                notes.writelines(f"{when} {line}\n" for line in lines)
+    return lines
