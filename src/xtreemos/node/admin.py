@@ -242,6 +242,8 @@ class Admin(Component):
         vo = str(call.params.get("vo") or "".join(vos))
         if vo not in vos:
             raise NotFound(f"this machine is in no VO {vo[:64]}".rstrip(), "see `xos status`")
+        if error := self.node.unserved.get(vo):
+            raise Unreachable(f"this node does not serve VO {vo} now: {error.message}", error.hint)
         if vo not in self.node.vos:
             raise Unreachable(f"this node does not serve VO {vo} now", "see `xos status`")
         return msgspec.to_builtins(await self._features.health.report(self.node.vos[vo]))

@@ -58,13 +58,19 @@ def test_the_table_of_damages_has_each_kind_of_file_of_a_node():
 
 def test_the_table_promises_a_spare_for_the_files_that_have_one():
     spared = [f"node/{pattern}".replace("*", "x").replace("node/grid.json", "grid.json") for pattern in spares.FILES]
-    assert not [kind for kind, fate in KINDS.items() if fate in (RESTORED, OPTIONAL) and not any(fnmatch(one, kind) for one in spared)]
+    assert not [
+        kind for kind, fate in KINDS.items() if fate in (RESTORED, OPTIONAL) and not any(fnmatch(one, kind) for one in spared)
+    ]
 
 
 @pytest.mark.parametrize("how", ["flip", "truncate", "delete"])
 def test_each_small_file_is_restored_at_the_next_start(paths, how):
     files = {place(paths, pattern): kind for pattern, (kind, _reader) in spares.FILES.items() if pattern not in OF_A_JOIN}
-    before = {path: (path.read_bytes(), path.stat().st_mode) for path, kind in files.items() if how != "delete" or kind.lost_from is not None}
+    before = {
+        path: (path.read_bytes(), path.stat().st_mode)
+        for path, kind in files.items()
+        if how != "delete" or kind.lost_from is not None
+    }
     assert all([damage(path, how) for path in files])  # noqa: C419  # each is damaged
     assert len(repairs.repair_files(paths, Moment.COLD_START)) == len(before)
     assert {path: (path.read_bytes(), path.stat().st_mode) for path in files if path.exists()} == before
@@ -216,6 +222,6 @@ def test_no_flipped_bit_in_a_database_changes_a_uid_or_stops_the_node(paths, nam
             check_usable(paths)
         except NewerFormat:
             assert at == 63 or name == "jobs.sqlite", "only the format's number looks like a newer one"
-        except Exception as error:  # noqa: BLE001  # all are reported together
+        except Exception as error:  # all are reported together
             failures[at] = repr(error)[:150]
     assert not failures, "\n".join(f"{at}: {error}" for at, error in failures.items())

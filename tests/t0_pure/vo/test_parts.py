@@ -70,6 +70,7 @@ def test_a_changed_audit_is_found(tmp_path, change):
         verify_file(path)
 
 
+@pytest.mark.log_warnings("the last line was changed")
 def test_an_audit_of_years_goes_on_at_once_by_its_last_record(tmp_path):
     path = written(tmp_path)
     first, *others = path.read_bytes().splitlines(keepends=True)
@@ -79,8 +80,10 @@ def test_an_audit_of_years_goes_on_at_once_by_its_last_record(tmp_path):
     with pytest.raises(AuditBroken, match="line 1 was changed"):
         verify_file(path)
     path.write_bytes(b"".join([first, *others[:-1], others[-1].replace(b"true", b"false")]))
-    with pytest.raises(AuditBroken, match="the last line was changed"):
-        Audit(path)
+    written(tmp_path, 1)
+    assert json.loads(path.read_bytes().splitlines()[-1])["seq"] == 5
+    with pytest.raises(AuditBroken, match="line 5 was changed"):
+        verify_file(path)
 
 
 def test_the_records_before_the_noted_one_can_be_skipped(tmp_path):

@@ -20,9 +20,7 @@ pytestmark = [pytest.mark.soak(case="damage"), pytest.mark.integrity, pytest.mar
 VICTIM = "n2"
 NODE = "/var/lib/xtreemos/node"
 ROUNDS = [("stores", "flip"), ("logs", "truncate")] if IS_SHORT else list(itertools.product(("stores", "logs"), DAMAGES))
-POLICY = "".join(
-    f'forbid (principal == User::"{name}", action, resource);\n' for name in ("nobody", "none", "bob")
-)
+POLICY = "".join(f'forbid (principal == User::"{name}", action, resource);\n' for name in ("nobody", "none", "bob"))
 OWNERS_FILES = f"""set -e
 echo '{POLICY}' > {NODE}/policy.cedar; echo big ssd > {NODE}/tags
 xos up --guests freeze; xos folder add /srv --to demo; xos vo backup demo
@@ -91,7 +89,9 @@ class Trial:
     def damage(self, group: str, how: str) -> set[str]:
         """Return the patterns of the files that were changed."""
         named = {str(path.relative_to(self.state)): path for path in self.files()}
-        return {group_of(name)[1] for name, path in named.items() if group_of(name)[0] == group and damage(path, how, self.older / name)}
+        return {
+            group_of(name)[1] for name, path in named.items() if group_of(name)[0] == group and damage(path, how, self.older / name)
+        }
 
     def problems(self) -> list[dict]:
         done = self.grid.sh("xos health --json", user=None, node=VICTIM)

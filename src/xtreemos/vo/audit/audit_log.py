@@ -225,14 +225,28 @@ class Audit:
     def _find_end(self) -> tuple[int, str]:
         """Return how many records there are and the hash of the last. A power cut may leave half a line; nobody was told of it, so it goes."""
         size = os.fstat(self._file).st_size
-        whole, newline, torn = os.pread(self._file, END_BYTES, max(0, size - END_BYTES)).rpartition(b"\n")
+        whole, _newline, torn = os.pread(self._file, END_BYTES, max(0, size - END_BYTES)).rpartition(b"\n")
         count, digest = self._after.count, self._after.hash
         if len(torn) < size:
-            seq, _before, digest = _link_of(whole.rpartition(b"\n")[2] + newline, f"{self.path}: the last line")
-            count = seq + 1
+            count, digest = self._end_of(whole.split(b"\n"))
         if torn:
             os.ftruncate(self._file, size - len(torn))
         return count, digest
+
+    def _end_of(self, lines: Sequence[bytes]) -> tuple[int, str]:
+        """Damaged lines stay for `verify_file` to report, and the chain goes on after them: one flipped bit must not stop a server."""
+        count, digest, damaged = self._after.count, self._after.hash, 0
+        for line in reversed(lines):
+            try:
+                seq, _before, digest = _link_of(line + b"\n", str(self.path))
+            except AuditBroken:
+                damaged += 1
+            else:
+                count = seq + 1
+                break
+        if damaged:
+            log.warning("%s: the last line was changed or is damaged, and `xos vo audit --verify` will report it", self.path)
+        return count + damaged, digest
 
     def position(self) -> Head:
         """Return where the chain stands now; durable once `durable(position().count)` returns."""
