@@ -291,9 +291,10 @@ class Store:
             )
 
     def _replay(self, records: list[logs.Record]) -> int:
-        if self.committed and records and records[0].seq > self.committed + 1:
+        if records and records[0].seq > self.committed + 1:
             raise StoreBroken(
-                f"the log begins with command {records[0].seq}, the store ends with {self.committed}", "commands between are lost"
+                f"the log begins with command {records[0].seq}, the store ends with {self.committed}",
+                f"the store was deleted or is an older copy; {REPAIR}",
             )
         done = 0
         for record in records:
