@@ -143,7 +143,7 @@ def examine(paths: NodePaths, moment: Moment) -> list[str]:
                 advice = "; to lift rules, delete or shorten their file while the node is up" if kind == RULES else ""
                 lines.append(f"{path} {fault}, and was restored from its spare copy{kept}{advice}")
         except OSError as error:  # a node starts on a full disk, too
-            log.info("%s cannot be compared with its spare copy: %s", path, error)
+            log.log(logging.DEBUG if moment == Moment.RUNNING else logging.WARNING, "%s has no current spare copy: %s", path, error)
     return lines
 
 
