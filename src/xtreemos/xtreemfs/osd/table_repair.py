@@ -56,7 +56,11 @@ _SOME: Final = Key(1, 0)
 
 def open_marks(folder: Path, disk: Disk, now_s: int) -> LmdbTable:
     """Open the table of a disk. One with damaged pages is made anew of the rows that can be read, and kept beside it. OSError: the disk failed."""
-    kept = _rows_of_damaged(folder / "data.mdb", is_index=any(disk.walk(FOLDER)))
+    path = folder / "data.mdb"
+    is_lost = not (path.exists() and path.stat().st_size) and any(key_of(name) for name, _taken in disk.walk())
+    if is_lost:  # else the columns would count as never synced, and their damage as the effect of a crash
+        log.error("%s is missing or empty: look at its disk. A scrub tells what is lost of files", path)
+    kept = {} if is_lost else _rows_of_damaged(path, is_index=any(disk.walk(FOLDER)))
     if kept is None:
         table = LmdbTable(folder)
         mend_marks(disk, table, now_s)
@@ -68,9 +72,10 @@ def open_marks(folder: Path, disk: Disk, now_s: int) -> LmdbTable:
     mend_marks(disk, table, now_s)
     table.commit(_marks_anew(disk, table) | _no_checkpoints(table))
     table.close()
-    (folder / "damaged.mdb").unlink(missing_ok=True)
-    os.link(folder / "data.mdb", folder / "damaged.mdb")
-    write_atomically(folder / "data.mdb", (fresh / "data.mdb").read_bytes())
+    if not is_lost:
+        (folder / "damaged.mdb").unlink(missing_ok=True)
+        os.link(path, folder / "damaged.mdb")
+    write_atomically(path, (fresh / "data.mdb").read_bytes())
     shutil.rmtree(fresh)
     return LmdbTable(folder)
 
