@@ -79,10 +79,10 @@ class Trial:
     def uids(self) -> str:
         return self.root(f"for name in {' '.join(self.members)}; do id -u $name.demo; done")
 
-    def keep_older_copies(self) -> None:
+    def keep_older_copies(self, group: str) -> None:
         shutil.rmtree(self.older, ignore_errors=True)
         for path in self.files():
-            if group_of(name := str(path.relative_to(self.state)))[0]:
+            if group_of(name := str(path.relative_to(self.state)))[0] == group:
                 (self.older / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(path, self.older / name)
 
@@ -125,10 +125,13 @@ def trial(tmp_path_factory):
 @pytest.mark.parametrize(("group", "how"), ROUNDS)
 def test_a_damaged_core_node_heals_and_nothing_is_lost(trial, group, how):
     grid = trial.grid
-    if how == "older":
+    if (group, how) == ("logs", "older"):  # a restart would begin new segments
+        trial.work()
+        trial.keep_older_copies(group)
+    elif how == "older":
         trial.work()
         trial.root("xos down")
-        trial.keep_older_copies()
+        trial.keep_older_copies(group)
         trial.root("xos up")
         trial.wait_healthy()
     trial.work()
