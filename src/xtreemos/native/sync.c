@@ -24,7 +24,9 @@
 struct mount {
     dev_t device;
     char *place;
+    int is_whole; /* not a bind mount of a folder */
     int is_done;
+    int error;
 };
 
 static struct mount *mounts;
@@ -52,7 +54,7 @@ static void unescape(char *name)
 static int read_mounts(void)
 {
     FILE *list = fopen("/proc/self/mountinfo", "re");
-    char *line = NULL, *place;
+    char *line = NULL, *place, root[3];
     size_t size = 0;
     unsigned high, low;
     if (!list)
@@ -60,10 +62,11 @@ static int read_mounts(void)
     while (getline(&line, &size, list) > 0) {
         if (!strstr(line, " - fuse.xtreemfs ") || sscanf(line, "%*s %*s %u:%u %*s %ms", &high, &low, &place) != 3)
             continue;
+        int is_whole = sscanf(line, "%*s %*s %*s %2s", root) == 1 && !strcmp(root, "/");
         if (!(mounts = realloc(mounts, (mount_count + 1) * sizeof *mounts)))
             exit(failed(place, ENOMEM));
         unescape(place);
-        mounts[mount_count++] = (struct mount){makedev(high, low), place, 0};
+        mounts[mount_count++] = (struct mount){makedev(high, low), place, is_whole, 0, 0};
     }
     fclose(list);
     return 0;
@@ -86,16 +89,30 @@ static int sync_mount(const char *path)
     return code;
 }
 
+/* Tell whether a mount is none of the caller's business. A bind mount that refuses the caller may be the home of a user whose login
+ * has expired, with unsent changes. */
+static int is_out_of_reach(const struct mount *mount)
+{
+    int fd = open(mount->place, O_PATH);
+    if (fd < 0)
+        return errno == EACCES || errno == ENOENT;
+    close(fd);
+    return mount->is_whole && access(mount->place, X_OK) && errno == EACCES;
+}
+
 /* A file system may be mounted in several places, of which one is enough. */
 static int sync_all(void)
 {
     int code = 0;
-    for (size_t at = 0; at < mount_count; at++) {
-        int result = mounts[at].is_done ? 0 : sync_mount(mounts[at].place), error = errno, is_last = 1;
-        for (size_t later = at + 1; later < mount_count; later++)
-            is_last &= mounts[later].device != mounts[at].device;
-        code |= result < 0 ? is_last && failed(mounts[at].place, error) : result;
+    for (struct mount *mount = mounts; mount < mounts + mount_count; mount++) {
+        int result = mount->is_done ? 0 : sync_mount(mount->place), error = errno;
+        if (result < 0 && !is_out_of_reach(mount))
+            mount->error = error;
+        code |= result > 0;
     }
+    for (struct mount *mount = mounts; mount < mounts + mount_count; mount++)
+        if (mount->error && !mount->is_done)
+            code = failed(mount->place, mount->error);
     return code;
 }
 
