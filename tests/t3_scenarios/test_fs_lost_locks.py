@@ -54,6 +54,8 @@ steps = {
     "child": lambda: print(subprocess.call(["touch", name + ".child"], stderr=subprocess.DEVNULL)),
     "store": lambda: print(attempt(store)),
     "close": lambda: print(attempt(os.close, lock)),
+    "lock": lambda: print(attempt(fcntl.lockf, fd, fcntl.LOCK_SH)),
+    "sync": lambda: print(attempt(fcntl.ioctl, fd, 0x5802)),
     "thread": thread,
     "terminal": in_terminal,
 }
@@ -139,6 +141,22 @@ def test_all_who_share_a_lost_lock_change_nothing_and_other_programs_continue(sc
         assert [answer(program, step) for step in ("thread", "child", "store", "names")] == ["done", "0", "done", "{'done'}"]
     assert answer(losers["posix"], "terminal") == "0"
     assert [answer(losers["posix"], step) for step in ("close", "write")] == ["EIO", "done"]
+
+
+def test_the_stores_of_a_lost_locks_holder_are_not_written_through_the_mapping_of_another_program(scene):
+    here, there, groups = scene
+    loser = ready(groups.start(here.home, *PYTHON, CHANGER, "x-shm", "posix", job=OUTSIDE))
+    other = ready(groups.start(here.home, *PYTHON, CHANGER, "x-shm", job=OUTSIDE))
+    with outage(here):
+        groups.sh(there.home, """/usr/bin/python3 -c 'import fcntl; fcntl.lockf(open("x-shm.lock", "w"), fcntl.LOCK_EX)'""")
+    assert [answer(loser, "write"), answer(other, "sync")] == ["EIO", "done"]
+    assert answer(loser, "store") == "EIO"
+    assert groups.sh(there.home, "cat x-shm") == "before"
+    assert [answer(other, step) for step in ("sync", "lock")] == ["EIO", "EIO"]
+    loser.communicate(timeout=60)
+    assert groups.sh(here.home, "sync x-shm 2>/dev/null || echo lost") == "lost\n"
+    successor = ready(groups.start(here.home, *PYTHON, CHANGER, "x-shm", job=OUTSIDE))
+    assert [answer(successor, step) for step in ("store", "lock")] == ["done", "done"]
 
 
 def test_a_database_in_wal_mode_survives_an_outage_in_the_middle_of_a_commit(scene):

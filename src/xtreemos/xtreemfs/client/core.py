@@ -214,7 +214,7 @@ class Core:
                 former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
                 osd_count=self._osd_count, is_patient=self._is_patient,
             )  # fmt: skip
-            session.outbox.report_to(self.stakes.changed, self.stakes.lost_change)
+            session.outbox.report_to(self.stakes.changed, self.stakes.lost_change, self.stakes.blame)
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session
 

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
+from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.values.attempt_names import ALL_JOBS, container_in, covers, task_of
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
@@ -26,6 +27,7 @@ from xtreemos.xtreemfs.client.session.ahead import Made
 from xtreemos.xtreemfs.client.session.outbox import Bar, What
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.client.unsynced import Change, UnsyncedFiles
+from xtreemos.xtreemfs.client.user_losses import UserLosses
 from xtreemos.xtreemfs.directory.interface import Directory, State
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, Level, volume_of
@@ -82,6 +84,7 @@ class JobWrites:
         self._inherited = ledger.stakes()
         """Job's key -> the files that it had open under an earlier mount process."""
         self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
+        self.user_losses = UserLosses()
         self.unsynced = UnsyncedFiles(ledger)
         self.edits = Edits(time.time())
         self._began_s = time.monotonic()
@@ -225,6 +228,12 @@ class JobWrites:
                 self._lose(key, Loss(time.time(), name))
             for job, written_at in self._written.get(ino, {}).items():
                 self._lose_for(job, Loss(written_at, name))
+            if self.bar_of(ino) is not Bar.SUPERSEDED:
+                self.blame(None if inode.opened.has_other_writers else inode.opened.writer or 0)
+
+    def blame(self, uid: int | None) -> None:
+        """A user's change is lost. None: its author is not known."""
+        self.user_losses.blame(uid, boot_clock_s())
 
     def lost_change(self, job: str, ino: int, name: bytes) -> None:
         """A job's asynchronous or unanswered change of an inode, or of a name in that directory, is lost."""

@@ -211,7 +211,7 @@ class Ledger:
         self._remove(_Kind.FENCED, fh)
 
     def fence(self, fh: int) -> None:
-        """No mapping is written back through an open file any more."""
+        """No mapping of a file is written back while this handle of it is open."""
         self._add(_Kind.FENCED, fh)
 
     def note_locker(self, fh: int, job: str) -> None:

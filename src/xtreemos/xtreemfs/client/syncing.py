@@ -3,6 +3,8 @@
 The request comes as SYNCFS where the kernel offers that, and on all kernels as an ioctl from the `sync` of jobs (`native/sync.c`).
 The ioctl waits for an absent server like any other call. SYNCFS never waits long, because every `sync` of the machine sends it,
 including that of a shutdown. Anybody may call: a user neither waits for the files of others, nor hears of their errors. Root syncs all.
+
+A job that has lost a change is told so at every call, from the record that also fails the job. For other programs see `user_losses`.
 """
 
 from __future__ import annotations
@@ -10,15 +12,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
+import time
 from collections.abc import Awaitable
 from typing import Final
 
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.linux.process_exit import began_s
+from xtreemos.foundation.values.attempt_names import main_process_of
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import WHOLE
 from xtreemos.xtreemfs.client.jobs.results import ResultSync
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, within
+from xtreemos.xtreemfs.client.user_losses import Login
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError, SessionEnded
 from xtreemos.xtreemfs.model import volume_of
@@ -35,8 +43,6 @@ class Syncing:
 
     def __init__(self, operations: Operations) -> None:
         self._client = operations.client
-        self._reported: dict[int, dict[int, int]] = {}
-        """Uid -> inode -> how many of its losses that user's `sync` has reported. `fsync` reports them independently."""
         operations.add({"syncfs": self._syncfs})
         operations.offer_ioctl(SYNC_MOUNT, self._ioctl)
 
@@ -49,10 +55,23 @@ class Syncing:
         return m.IoctlReply()
 
     async def _sync(self, q: m.Request) -> None:
-        """FuseError: a change could not be stored, now or since the user's last `sync`."""
+        """FuseError: a change could not be stored, now or earlier."""
+        stakes, asked_s = self._client.stakes, boot_clock_s()
+        uid, task, losses = 0 if self._client.identities.plain else q.uid, stakes.task_of(q.pid), stakes.user_losses
+        is_stored = await self._store(uid, task)
+        if task:
+            has_lost = losses.has_lost(uid, asked_s) or stakes.loss_of(task, _job_began_at(q.pid)) is not None
+        else:
+            has_lost = losses.has_news(login := _login_of(uid, q.pid))
+            if has_lost and isinstance(q, m.Ioctl):  # sync(2) drops the answer to SYNCFS
+                losses.note_told(login, boot_clock_s())
+        if has_lost or not is_stored:
+            raise FuseError(errno.EIO)
+
+    async def _store(self, uid: int, task: str) -> bool:
+        """Wait until a user's changes are durable or lost. False: a file could not be synced."""
         client = self._client
-        uid = 0 if client.identities.plain else q.uid
-        files = ResultSync(client, client.stakes.task_of(q.pid), uid=uid, since_at=0.0)
+        files = ResultSync(client, task, uid=uid, since_at=0.0)
         await files.adopt_inherited()
         volumes = client.directory.state
         written = [one for one in client.inodes if _is_written(one, uid) and volumes.volume_by_id(volume_of(one.ino)) is not None]
@@ -62,22 +81,30 @@ class Syncing:
         outboxes = [session.outbox for session in client.sessions.values()]
         awaited = [outbox for outbox in outboxes if any(uid in (0, made.what.request.uid) for made in outbox.ahead)]
         failed, *_none = await asyncio.gather(files.sync_files([one.ino for one in written]), *(one.settled() for one in awaited))
-        lost_names = [outbox.losses.tell_user(uid) for outbox in outboxes]
-        if number := self._report_lost_bytes(uid, written) or (errno.EIO if failed or any(lost_names) else 0):
-            raise FuseError(number)
+        return not failed
 
-    def _report_lost_bytes(self, uid: int, written: list[Inode]) -> int:
-        """Return the errno of a loss of which neither an `fsync` nor the user's `sync` has told yet, or 0."""
-        lost = {one.ino: one.data for one in written if one.data is not None and one.data.errors > one.data.told_synced}
-        before = self._reported.pop(uid, {})
-        if lost:
-            self._reported[uid] = {ino: data.errors for ino, data in lost.items()}
-        return next((data.error for ino, data in lost.items() if before.get(ino) != data.errors), 0)
+
+def _job_began_at(thread: int) -> float:
+    """Return when a thread's job began, in seconds since 1970; the time of the boot if that is not known."""
+    booted_at = time.time() - boot_clock_s()
+    try:
+        return booted_at + began_s(main_process_of(thread))
+    except OSError:
+        return booted_at
+
+
+def _login_of(uid: int, thread: int) -> Login:
+    """Return a thread's login. One whose first process has ended counts as old as the boot."""
+    try:
+        session = os.getsid(thread) if thread else 0
+    except ProcessLookupError:
+        session = 0
+    return Login(uid, session, began_s(session))
 
 
 def _is_written(inode: Inode, uid: int) -> bool:
-    """Tell whether an inode may have changes of a user that are unsynced, or lost."""
+    """Tell whether an inode may have changes of a user that are unsynced."""
     data = inode.data
-    has_bytes = data is not None and (data.is_unsynced or data.errors > data.told_synced)
+    has_bytes = data is not None and data.is_unsynced
     has_changes = has_bytes or inode.opened.mappers or inode.changed & ~Changed.ATIME
     return bool(has_changes and inode.attr.nlink) and (not uid or inode.opened.may_be_written_by(uid))

@@ -285,7 +285,7 @@ def restore(client: Client, operations: Operations) -> None:
             ledger.note_clean(ino)
             with contextlib.suppress(FuseError):  # its volume is gone
                 client.session_of(ino).outbox.losses.add(ino)  # a closed file, or a directory in which names were made asynchronously
-                client.session_of(ino).outbox.losses.blame(None)
+                client.stakes.blame(None)
         else:
             log.warning("unwritten bytes of inode %x are lost", ino)
             client.data_of(lost).was_lost()

@@ -75,12 +75,13 @@ class _Waiting:
     since_s: float
     judge_s: float
     """Loop time of the next verdict."""
+    uid: int = 0
     failure: int = 0
     """The errno for which its handler was cancelled."""
 
     def as_slow(self, now_s: float) -> SlowRequest:
         name = self.request.name if isinstance(self.request, m.Lookup) else b""
-        return SlowRequest(self.opcode, self.pid, self.nodeid, name, self.has_caller, now_s - self.since_s)
+        return SlowRequest(self.opcode, self.pid, self.nodeid, name, self.has_caller, now_s - self.since_s, self.uid)
 
     def cancel(self, number: int, now_s: float, message: str | None = None) -> None:
         """Cancel the handler. Its time begins anew, because it may wait again while it cleans up."""
@@ -337,7 +338,7 @@ class Session(Notifications):
         has_caller, now_s = not is_write_back and opcode not in _WITHOUT_CALLER, self._loop.time()
         kept = None if payload else request  # a write's request holds its slot, and its encoder does not look at it
         self._waiting[request.unique] = _Waiting(
-            task, opcode, request.pid, encode, kept, payload, request.nodeid, has_caller, now_s, now_s + SWEEP_S
+            task, opcode, request.pid, encode, kept, payload, request.nodeid, has_caller, now_s, now_s + SWEEP_S, request.uid
         )
         if self._sweeping is None and self.options.verdict is not None:
             self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, self.options.verdict)

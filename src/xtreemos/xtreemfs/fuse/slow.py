@@ -22,6 +22,7 @@ class SlowRequest(NamedTuple):
     """False for write-back, release and forget: no program would receive their errors."""
     age_s: float
     """Time since it was read, or since its handler was last cancelled."""
+    uid: int = 0
 
 
 Verdict = Callable[[SlowRequest], int]

@@ -6,7 +6,8 @@ that share the lock (`sharers`), until they have closed the locked file:
 - their changes fail with EIO, including those that were waiting for the server;
 - their changes at other MRCs wait while it is uncertain whether the lock still stands.
 
-In both cases, the pages that the holders store through shared mappings are never written back. The bytes and names that the mount
+In both cases, the pages that the holders store through shared mappings are never written back. All mappings of a file on a node
+share their pages, so the stores of other programs into that file are lost too, and reported. The bytes and names that the mount
 had accepted before the outage are the subject of `JobWrites.lost_locks`.
 """
 
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import functools
 import inspect
 import logging
 import os
@@ -42,7 +44,7 @@ FENCED: Final = CHANGES | {"open", "copy_file_range"}
 FENCED_OPCODES: Final = frozenset(op for op, (name, _encode) in ROUTES.items() if name in FENCED)
 LOOK_S: Final = 0.25
 SEARCH_S: Final = LOSING_S / 2  # a loss takes two searches
-"""A process that cannot be examined within this time counts as a holder."""
+"""A process that cannot be examined within this time counts as a holder of its own user's locks."""
 BYSTANDERS_MAX: Final = 4096
 
 
@@ -62,8 +64,9 @@ class Fence:
     """Stands directly before the operations that change something."""
 
     def __init__(self, operations: Operations, mountpoint: Path) -> None:
-        self._client, self._files = operations.client, operations.handles.files
-        self._sharers = Sharers(mountpoint, self._files)
+        self._client, self._handles, self._files = operations.client, operations.handles, operations.handles.files
+        self._sharers = functools.cache(functools.partial(Sharers, mountpoint, self._files))
+        """By uid."""
         self._losing: list[Collection[int]] = []
         """Open files whose loss the lock book is about to record."""
         self._bystanders: dict[tuple[int, int | None], frozenset[int]] = {}
@@ -106,7 +109,7 @@ class Fence:
         while self._needs_search(q):
             suspects = self._suspects(q)
             handles = suspects.lost | suspects.uncertain
-            shared = await self._shared_by(q.pid, handles)
+            shared = await self._shared_by(q.uid, q.pid, handles)
             if shared & suspects.lost:
                 raise FuseError(errno.EIO)
             if not shared:
@@ -118,56 +121,60 @@ class Fence:
         answer = handler(q)
         return await answer if inspect.isawaitable(answer) else answer
 
-    async def _shared_by(self, thread: int, handles: Collection[int]) -> set[int]:
+    async def _shared_by(self, uid: int, thread: int, handles: Collection[int]) -> set[int]:
         if not handles or self._client.stakes.job_of(thread):
             return set()
+        uid = 0 if self._client.identities.plain else uid
         try:
             async with asyncio.timeout(SEARCH_S):
-                return await self._sharers.shared_by(thread, handles)
+                return await self._sharers(uid).shared_by(thread, handles)
         except TimeoutError:
-            log.warning("process %d could not be examined in time, and counts as the holder of a lost lock", thread)
-            return set(handles)
+            log.warning("process %d could not be examined in time, and counts as the holder of its user's lost locks", thread)
+            return self._opened_by(uid, handles)
+
+    def _opened_by(self, uid: int, handles: Collection[int]) -> set[int]:
+        return {fh for fh in handles if fh in self._files and self._files[fh].uid == uid}
 
     async def _stop_holders(self, handles: Collection[int]) -> None:
         """These open files lose their locks. Fail the holders' waiting changes before the reopened session would carry them out."""
         self._losing.append(handles)
         try:
-            await self._fence_mappings(handles)
+            users = {self._files[fh].uid for fh in handles if fh in self._files}
+            await asyncio.gather(*(self._fence_mappings(uid, self._opened_by(uid, handles)) for uid in users))
             kernel, outside = self._client.kernel, self._outside_jobs(handles)
             if kernel is not None:
-                threads = list({call.pid for call in kernel.slow_requests() if _is_change(call)})
-                shared = await asyncio.gather(*(self._shared_by(thread, outside) for thread in threads))
+                threads = {call.pid: call.uid for call in kernel.slow_requests() if _is_change(call)}
+                shared = await asyncio.gather(*(self._shared_by(uid, thread, outside) for thread, uid in threads.items()))
                 holders = {thread for thread, found in zip(threads, shared, strict=True) if found}
                 kernel.abort(lambda call: _is_change(call) and call.pid in holders, errno.EIO)
         finally:
             self._losing.remove(handles)
 
-    async def _fence_mappings(self, handles: Collection[int]) -> None:
-        """Mark the open files through which the holders may have shared mappings. Write-back names such a file, and no process."""
-        mappable = {fh: handle for fh, handle in self._files.items() if handle.maps}
+    async def _fence_mappings(self, uid: int, handles: Collection[int]) -> None:
+        """Mark a user's open files through which the holders may have shared mappings. Write-back names no process."""
+        openers = {fh: handle.opener for fh, handle in self._files.items() if handle.maps and handle.uid == uid}
         try:
             async with asyncio.timeout(SEARCH_S):
-                held = await self._held({fh: handle.opener for fh, handle in mappable.items()}, handles) if mappable else set()
+                held = await self._held(uid, openers, handles) if openers else set()
         except TimeoutError:
-            log.warning("the mappings of a lost lock's holders were not found in time; none of their users' mappings is written")
-            users = {self._files[fh].uid for fh in handles if fh in self._files}
-            held = {fh for fh, handle in mappable.items() if handle.uid in users}
+            log.warning("the mappings of a lost lock's holders were not found in time; no mapping of uid %d is written", uid)
+            held = set(openers)
         for fh in held & self._files.keys():
-            self._client.ledger.fence(fh)
+            self._handles.fence(fh)
 
-    async def _held(self, openers: dict[int, int], locks: Collection[int]) -> set[int]:
+    async def _held(self, uid: int, openers: dict[int, int], locks: Collection[int]) -> set[int]:
         """Return the open files that a holder of `locks` has opened, or has a descriptor of. A mapping outlasts its descriptor."""
-        descriptors = await self._sharers.all_descriptors(openers)
+        descriptors = await self._sharers(uid).all_descriptors(openers)
         jobs, outside = {self._client.ledger.locker(fh) for fh in locks}, self._outside_jobs(locks)
         holders = set()
         for thread in {*openers.values(), *(one.pid for one in descriptors)} - {0}:
             task = self._client.stakes.task_of(thread)
-            if job_key(task) in jobs if task else await self._shared_by(thread, outside):
+            if job_key(task) in jobs if task else await self._shared_by(uid, thread, outside):
                 holders.add(thread)
         held = {fh for fh, thread in openers.items() if thread in holders}
         for descriptor in descriptors:
             if descriptor.pid in holders and (rest := openers.keys() - held):
-                held |= await self._sharers.handles_of(descriptor, rest)
+                held |= await self._sharers(uid).handles_of(descriptor, rest)
         return held
 
 

@@ -100,6 +100,8 @@ class Handles:
         self.lengths = Lengths(client)
         self.batching = Batching()
         self.files: dict[int, FileHandle] = {}
+        self._fenced: set[FileHandle] = set()
+        """The open files that count, and that the ledger has as fenced."""
         self._last_handle = client.ledger.generation << 32  # handles given before our time are still in use
 
     def next_handle(self) -> int:
@@ -130,10 +132,26 @@ class Handles:
         """Have an open file count as one that its opener uses. Or not: it is closed; or he may not, and the kernel has dropped its pages."""
         inode, change = handle.inode, counts - handle.counts
         handle.counts = counts
+        self._fenced.discard(handle)
+        if counts and self.client.ledger.is_fenced(fh):
+            self._fenced.add(handle)
         # Else it was the machine's root, who is nobody in the VO.
         is_somebody = counts and (handle.uid or self.client.identities.plain)
         uid = handle.uid if is_somebody else None
         inode.opened.count(fh, change, writes=handle.writes, stores=handle.stores, maps=handle.maps, uid=uid)
+
+    def fence(self, fh: int) -> None:
+        """Note that the holder of a lost lock may have a shared mapping of an open file."""
+        self.client.ledger.fence(fh)
+        if self.files[fh].counts:
+            self._fenced.add(self.files[fh])
+
+    def has_fenced_mapper(self, inode: Inode) -> bool:
+        """Tell whether the holder of a lost lock may store into a file's pages, which the kernel writes back through any open file.
+
+        Only users who may still write the file count, so nobody can block a file that they could not overwrite anyway.
+        """
+        return any(handle.inode is inode for handle in self._fenced)
 
     def check_locks(self, handle: FileHandle) -> None:
         """FuseError(EIO): a file lost a lock while the MRC was away, and must not go on as if it had it. To be asked again after every wait for a lease."""

@@ -12,7 +12,9 @@ from typing import Any, cast
 import msgspec
 
 from xtreemos.errors import RemoteError, Unreachable
+from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.data.dirty import without
+from xtreemos.xtreemfs.client.operations import wal_index
 from xtreemos.xtreemfs.client.operations.attributes import Attrs
 from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles
 from xtreemos.xtreemfs.client.session.connection import AGAIN_S, NONE, is_busy, is_session_over
@@ -98,6 +100,7 @@ class Locks:
         if q.type == fcntl.F_UNLCK:
             await self._give_back(place, row, q.fh)
             return
+        self._check_wal_index(handle.inode)
         self._requested(q)
         if self.client.ledger.locker(q.fh) is None:
             self.client.ledger.note_locker(q.fh, self.client.stakes.task_of(q.pid))
@@ -108,6 +111,12 @@ class Locks:
         with self.client.delegations.at_server(place):
             await self._take_at_server(session, handle, q, row)
             self.client.delegations.note_grant(place, row, locker)
+
+    def _check_wal_index(self, inode: Inode) -> None:
+        """FuseError(EIO): stores into this index would be discarded. SQLite never syncs its index, so only a lock can tell it."""
+        known_as = inode.kernel.known_as
+        if known_as and known_as[1].endswith(wal_index.SUFFIX) and self.handles.has_fenced_mapper(inode):
+            raise FuseError(errno.EIO)
 
     async def _take_here(self, place: Place, handle: FileHandle, q: m.Lock, locker: Locker) -> bool:
         """Take a lock under a delegation; False if the MRC has to be asked. FuseError(EAGAIN): another owner here has it."""

@@ -253,18 +253,6 @@ class Losses:
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
         self._told: set[int] = set()
-        self._by_user: Counter[int | None] = Counter()
-        self._told_users: dict[int, int] = {}
-
-    def tell_user(self, uid: int) -> bool:
-        """Tell whether changes that may be a user's were lost since the last such question. Root hears of all."""
-        count = self._by_user[uid] + self._by_user[None] if uid else self._by_user.total()
-        known, self._told_users[uid] = self._told_users.get(uid, 0), count
-        return count > known
-
-    def blame(self, uid: int | None) -> None:
-        """A change of this user was lost, for `tell_user`. None: its author is not known."""
-        self._by_user[uid] += 1
 
     def add(self, folder: int) -> None:
         """Names in it were lost."""

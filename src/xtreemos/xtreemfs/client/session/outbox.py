@@ -173,10 +173,13 @@ class Outbox:
         self._evicted: set[int] = set()
         self._changed: Callable[[int, int], str] = lambda _thread, _ino: ""
         self._lost: Callable[[str, int, bytes], None] = lambda _job, _ino, _name: None
+        self._blame: Callable[[int], None] = lambda _uid: None
 
-    def report_to(self, changed: Callable[[int, int], str], lost: Callable[[str, int, bytes], None]) -> None:
-        """Name the functions that attribute changes and losses to jobs: see `JobWrites.changed` and `lost_change`."""
-        self._changed, self._lost = changed, lost
+    def report_to(
+        self, changed: Callable[[int, int], str], lost: Callable[[str, int, bytes], None], blame: Callable[[int], None]
+    ) -> None:
+        """Name the functions that attribute changes and losses to jobs and users: see `JobWrites.changed`, `lost_change` and `blame`."""
+        self._changed, self._lost, self._blame = changed, lost, blame
 
     def begin_replay(self, evicted: Iterable[int]) -> None:
         """The session had expired, and these leases are gone: all unanswered changes go by `mrc.replay`."""
@@ -456,7 +459,7 @@ class Outbox:
         for made in lost:
             change = made.what.change
             if made.what.bar is not Bar.SUPERSEDED:
-                self.losses.blame(made.what.request.uid)
+                self._blame(made.what.request.uid)
             self._lost(made.what.job, made.under[0], b"" if isinstance(change, pa.SetAttr) else change.name)
             for ino, epoch in made.what.leases:
                 self._feed(h.Stale(ino, epoch))

@@ -265,7 +265,6 @@ class Releases:
                 if inode.data is not None and inode.data.errors > inode.data.told_synced and inode.attr.nlink:
                     # Only `close` has reported the loss, and shells ignore that: the next sync has to.
                     session.outbox.losses.add(ino)
-                    session.outbox.losses.blame(None if inode.opened.has_other_writers else inode.opened.writer)
                 self._inodes.remove(inode)
         for session, inos in by_session.items():
             session.feed(h.Give(tuple(inos)))
