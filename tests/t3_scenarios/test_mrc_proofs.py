@@ -35,3 +35,21 @@ def test_an_object_server_cannot_feign_a_restore(tmp_path):
         assert await show("honest", (server.signer, given + 1))
 
     run(tmp_path, work)
+
+
+@pytest.mark.integrity
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_restart_skips_no_epoch_that_was_given_for_any_purpose(tmp_path, is_killed):
+    async def work(grid):
+        given = []
+        for leap in (0, 0, 1 << 24, 0):  # as when a volume arrives
+            leasing = grid.server.leasing
+            leasing.skip_epochs(leasing.last_epoch + leap)
+            given += [leasing.new_epoch(), leasing.new_epoch()]  # no writer gets them, like the epoch of a reserved block
+            await leasing.ordered(None)
+            await (grid.kill() if is_killed else grid.stop())
+            gaps = history.read((await grid.start()).store.kv).gaps
+            assert not [epoch for epoch in given for low, high in gaps if low < epoch <= high]
+            assert gaps[-1][0] == given[-1] < gaps[-1][1], "an older copy would notice the very next epoch"
+
+    run(tmp_path, work)

@@ -13,7 +13,7 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
-from xtreemos.xtreemfs.mrc.leases import EPOCH_STRIDE
+from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.methods import core
 from xtreemos.xtreemfs.mrc.osds import Osds
@@ -102,7 +102,7 @@ def test_a_replaced_server_whose_copy_fails_leaves_its_successors_replica(tmp_pa
     pull, discard, discarded = Osds.pull, Transfers.discard, []
 
     async def after_the_successor(osds, osd, order):
-        await pull(osds, osd, msgspec.structs.replace(order, epoch=order.epoch + EPOCH_STRIDE))
+        await pull(osds, osd, msgspec.structs.replace(order, epoch=order.epoch + SKIPPED_MIN))
         return await pull(osds, osd, order)
 
     async def noted(transfers, copy):

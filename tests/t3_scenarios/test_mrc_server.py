@@ -433,7 +433,6 @@ def test_a_listing_that_settles_takes_no_file_from_a_client_that_is_cut_off(tmp_
 
 @pytest.mark.log_warnings("no space|there is room again|housekeeping waits")
 def test_a_dead_writers_file_is_fenced_though_the_servers_disk_is_full_again_and_again(tmp_path, short_leases, monkeypatch):
-    monkeypatch.setattr(mrc_leases, "EPOCH_STRIDE", 2)  # so that each epoch has to be noted
 
     async def work(grid):
         reserve, is_full = grid.server.store.log.reserve, itertools.cycle((True, True, False))

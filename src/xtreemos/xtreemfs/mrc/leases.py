@@ -60,7 +60,6 @@ class Hooks(Protocol):
 
 log = logging.getLogger(__name__)
 
-EPOCH_STRIDE: Final = 1 << 16  # epochs made durable at a time: one record of the log serves so many WRITE leases
 WITHDRAW_AGAIN_S: Final = 1.0
 T = TypeVar("T")
 
@@ -100,7 +99,7 @@ class LeaseDriver:
         self._openings: dict[str, Pending] = {}
         self._boxes: dict[str, Outbox] = {}
         self._by_peer: dict[Peer, str] = {}
-        self._epoch = self._epoch_end = epoch
+        self._epoch = epoch
         self._effects: deque[table.Effect] = deque()
         self._carrying_out = False
         self._given_back: asyncio.Future[None] | None = None
@@ -348,19 +347,19 @@ class LeaseDriver:
         return self._epoch
 
     def new_epoch(self) -> int:
-        """Return an epoch larger than every earlier one; durable before any answer that tells it."""
-        if self._epoch + 1 >= self._epoch_end:
-            end = self._epoch + EPOCH_STRIDE
-            self.journal.execute(do.Epochs(end))  # if that is refused none is given
-            self._epoch_end = end
+        """Return an epoch larger than every earlier one; durable before any answer that tells it.
+
+        Each one is logged, so the store knows exactly which it has not given: `machine.history` rests on that.
+        """
+        self.journal.execute(do.Epochs(self._epoch + 2))  # if that is refused none is given
         self._epoch += 1
         return self._epoch
 
     def skip_epochs(self, last: int) -> None:
         """Give only epochs above `last` from now on, also after a restart."""
         if last > self._epoch:
-            self.journal.execute(do.Epochs(last + EPOCH_STRIDE))
-            self._epoch, self._epoch_end = last, last + EPOCH_STRIDE
+            self.journal.execute(do.Epochs(last + 1))
+            self._epoch = last
 
     # -- sessions --------------------------------------------------------------------------------------------------------
 

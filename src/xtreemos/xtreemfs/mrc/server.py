@@ -38,7 +38,7 @@ from xtreemos.xtreemfs.mrc.group.shipping import Shipping
 from xtreemos.xtreemfs.mrc.interest import follow_for_ever
 from xtreemos.xtreemfs.mrc.leases import LeaseDriver
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import history, schema
 from xtreemos.xtreemfs.mrc.machine.state import State as Reading
 from xtreemos.xtreemfs.mrc.methods.ahead import Making
 from xtreemos.xtreemfs.mrc.methods.attributes import Attrs
@@ -182,6 +182,8 @@ class Server:
         with contextlib.suppress(FsError):  # the disk is full: it has been said, and a client that makes a file will hear of it
             self.journal.execute(do.Begin(int(time.time() * 1000), self._term))
             has_begun = True
+            unused = schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8))
+            self.journal.execute(do.Epochs(unused + history.SKIPPED_MIN, skips=True))
         epoch = schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8))
         reading = Reading(store.kv, store.seq)
         known = reading.sessions()

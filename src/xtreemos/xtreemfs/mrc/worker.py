@@ -249,7 +249,6 @@ class Worker:
         core = self.core
         try:
             epoch = core.leasing.new_epoch()
-            core.execute(do.Epochs(0, given=epoch))
         except FsError as error:  # the disk is full, and deleting must go on
             log.debug("files are deleted without a proof: %s", error)
             return b""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import stat
 
+from random import Random
+
 import pytest
 
 from kits.mrc import World
@@ -50,9 +52,7 @@ def test_a_file_that_was_open_at_the_backup_may_have_changed_under_its_old_epoch
 def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():
     world, first, second = World(), 100 * EPOCHS_A_SECOND, 200 * EPOCHS_A_SECOND
     world.run(do.Begin((BORN_S + 100) * 1000))
-    world.run(do.Epochs(first + 65536))
-    world.run(do.Writer("c" * 32, world.make("f").ino, first + 5))
-    world.run(do.Epochs(0, given=first + 6))
+    world.run(do.Epochs(first + 7))
     world.run(do.Begin((BORN_S + 200) * 1000))
     assert history.read(world.kv).gaps[-1] == (first + 6, second)
     assert world.kv.get(schema.FORMAT_KEY) != schema.OWNERS, "older core nodes can still follow"
@@ -61,6 +61,32 @@ def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():
     assert (history.read(world.kv).forgotten, world.kv.get(schema.FORMAT_KEY)) == ((first + 6, second), schema.OWNERS)
     world.run(do.Restored(None))
     assert history.read(world.kv).forgotten is None
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_given_epoch_is_in_a_gap_whichever_release_leads_or_applies_the_log(seed):
+    """Release 0.5 logs 65,536 epochs at a time, and leaves the history as it finds it."""
+    world, chance, now_ms, given = World(), Random(seed), (BORN_S + 100) * 1000, []
+
+    def run(command):
+        before = world.kv.get(schema.HISTORY)
+        world.run(command)
+        if chance.random() < 0.3:  # release 0.5 has applied it
+            world.kv.put(schema.HISTORY, before or b"\x90")
+        return schema.unpack64(world.kv.get(schema.EPOCH))
+
+    for _start in range(30):
+        now_ms += chance.choice((0, 1, 500, 60_000))
+        epoch, is_old = run(do.Begin(now_ms)), chance.random() < 0.3
+        if not is_old:
+            epoch = run(do.Epochs(epoch + history.SKIPPED_MIN, skips=True))
+        for count in range(chance.randrange(3)):
+            if not (is_old and count):
+                run(do.Epochs(epoch + (65536 if is_old else 2)))
+            epoch += 1
+            given.append(epoch)
+        assert not [one for one in given for low, high in history.read(world.kv).gaps if low < one <= high]
+    assert history.read(world.kv).gaps
 
 
 def test_the_proof_of_a_restore_outlasts_writes_under_the_restored_server():

@@ -146,7 +146,7 @@ def _doubted(store: Store) -> Store:
     """Return a store that has lost commands: clients may have seen what they did, and object servers the numbers that they gave."""
     rules.doubt_sessions(store.kv)
     count_on(store.kv, given_numbers(store.kv), NUMBERS_LEAP)
-    store.kv.put(schema.EPOCH, schema.pack64(schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8)) + EPOCHS_LEAP))
+    history.skip(store.kv, schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8)) + EPOCHS_LEAP)
     return store
 
 

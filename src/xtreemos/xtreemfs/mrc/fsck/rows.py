@@ -214,7 +214,7 @@ _SESSION: Final = 1 + CLIENT_BYTES
 FORMS: Final[dict[bytes, Form]] = {
     schema.WORD: Form(
         (2, 16),
-        lambda key, value: key not in (schema.SEQ, schema.EPOCH, schema.GIVEN) or is_count(value),
+        lambda key, value: key not in (schema.SEQ, schema.EPOCH) or is_count(value),
         lambda key: f"the word {key[1:].decode()!r}",
         "it is found anew",
     ),

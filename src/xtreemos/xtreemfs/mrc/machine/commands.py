@@ -181,11 +181,11 @@ class CloseSession(Command, frozen=True, array_like=True, tag=13):
 
 
 class Epochs(Command, frozen=True, array_like=True, tag=14):
-    """Epochs below `below` may be given from now on without a word in the log."""
+    """Epochs below `below` may have been given. Releases before 0.6 log many at a time, later ones each."""
 
     below: int
-    given: int = 0
-    """An epoch that goes to object servers without a writer, see `schema.GIVEN`. Releases before 0.6 skip this field."""
+    skips: bool = False
+    """The epochs up to `below` are left out instead (`history.skip`). Releases before 0.6 ignore this field."""
 
 
 class Principals(Command, frozen=True, array_like=True, tag=15):

@@ -19,6 +19,8 @@ from xtreemos.xtreemfs.mrc.machine.model import LOST
 from xtreemos.xtreemfs.mrc.machine.state import Change, State
 
 GAPS_MAX: Final = 16
+SKIPPED_MIN: Final = 1 << 16
+"""Each start also skips this many epochs, because they run ahead of the clock after a volume has arrived or a store was repaired."""
 Gap = tuple[int, int]
 """The epochs above the first number, up to the second."""
 
@@ -40,15 +42,19 @@ def read(kv: Kv) -> History:
         return History()
 
 
-def note_start(state: State, before: int, after: int) -> None:
-    """Record what a start skips. `before` and `after` are the values of `schema.EPOCH`."""
-    given, held = state.kv.get(schema.GIVEN), read(state.kv)
-    if given is not None and (len(given) != len(schema.pack64(0)) or schema.unpack64(given) > before):  # it is damaged
-        state.kv.delete(schema.GIVEN)
-        given = None
-    last = max(before if given is None else schema.unpack64(given), held.gaps[-1][1] if held.gaps else 0)
-    if last < after:
-        state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History((*held.gaps, (last, after))[-GAPS_MAX:], held.forgotten)))
+def skip(kv: Kv, last: int) -> None:
+    """Raise `schema.EPOCH` to `last`, and record that this store has not given the epochs on the way, `last` included.
+
+    No release gives an epoch without raising that row above it first, so the record is true whoever has run the store before.
+    """
+    unused, held = schema.unpack64(kv.get(schema.EPOCH) or bytes(8)), read(kv)
+    kv.put(schema.EPOCH, schema.pack64(max(unused, last)))
+    if not unused or last <= unused:  # a new store has forgotten nothing
+        return
+    gaps, first = held.gaps, unused - 1
+    if gaps and unused <= gaps[-1][1]:  # no epoch was given since the last gap
+        gaps, first = gaps[:-1], gaps[-1][0]
+    kv.put(schema.HISTORY, msgspec.msgpack.encode(History((*gaps, (first, last))[-GAPS_MAX:], held.forgotten)))
 
 
 def restored(state: State, c: do.Restored) -> None:

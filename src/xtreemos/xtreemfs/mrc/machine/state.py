@@ -439,12 +439,6 @@ class State:
             if before.epoch < writer.epoch:
                 self.kv.delete(key)
         self.kv.put(schema.WRITER + schema.pack64(ino) + client.encode(), _encode(writer))
-        self.note_given(writer.epoch)
-
-    def note_given(self, epoch: int) -> None:
-        """Note that object servers may see an epoch."""
-        if (packed := schema.pack64(epoch)) > (self.kv.get(schema.GIVEN) or b"") and epoch:
-            self.kv.put(schema.GIVEN, packed)
 
     def end_writer(self, ino: int, client: str) -> None:
         """Note that a client writes a file no more; with the last one ends what they were promised."""

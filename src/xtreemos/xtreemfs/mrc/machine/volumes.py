@@ -282,9 +282,11 @@ def close_session(state: State, c: do.CloseSession) -> None:
 
 def epochs(state: State, c: do.Epochs) -> None:
     """See `commands.Epochs`."""
-    held = schema.unpack64(state.kv.get(schema.EPOCH) or bytes(8))
-    state.kv.put(schema.EPOCH, schema.pack64(max(held, c.below)))
-    state.note_given(c.given)
+    if c.skips:
+        history.skip(state.kv, c.below)
+    else:
+        held = schema.unpack64(state.kv.get(schema.EPOCH) or bytes(8))
+        state.kv.put(schema.EPOCH, schema.pack64(max(held, c.below)))
 
 
 def begin(state: State, c: do.Begin) -> None:
@@ -292,10 +294,7 @@ def begin(state: State, c: do.Begin) -> None:
     eras = (*schema.to_eras(state.kv.get(schema.ERAS)), Era(c.term, c.now_ms, state.seq))
     state.kv.put(schema.ERAS, msgspec.msgpack.encode(eras[-ERAS_MAX:]))
     age_ms = max(0, c.now_ms - BORN_S * 1000)
-    before, clock = schema.unpack64(state.kv.get(schema.EPOCH) or bytes(8)), age_ms * EPOCHS_A_SECOND // 1000
-    epochs(state, do.Epochs(clock))
-    if before:  # else the store is new
-        history.note_start(state, before, max(before, clock))
+    history.skip(state.kv, age_ms * EPOCHS_A_SECOND // 1000)
     least = min(age_ms * NUMBERS_A_SECOND // 1000, 1 << (NUMBER_BITS - 1))
     for key, value in list(state.scan_all(*schema.prefix_range(schema.COUNTER))):
         if len(value) == len(schema.pack64(0)):  # a damaged one is for fsck
