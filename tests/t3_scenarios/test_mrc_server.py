@@ -692,10 +692,8 @@ def test_a_file_is_not_taken_for_empty_while_the_node_that_wrote_it_has_left(tmp
         grid.osds["n2"].lengths.update({(ino, 0): 4242 for ino in inos})
         record = grid.folder / "dir" / "osd.n2.json"
         kept = record.read_bytes()
-        connection = await grid.server.worker._osds._connections.peer("n2")  # every start opens one, to ask for proofs
         record.unlink()
         await until(lambda: "n2" not in grid.directory.state.osds)
-        connection.close()
         a.cut()
         b = await grid.client(b"local:alice")
         renewing = asyncio.create_task(_renew(b))

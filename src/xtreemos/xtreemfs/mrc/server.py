@@ -175,7 +175,8 @@ class Server:
         store, directory = self.store, self._directory
         self.journal = Journal(store, self._on_broken)
         self._tls = TlsDialer(directory)
-        osds = Osds(OsdConnections(directory, self._doors.identity if self._doors.has_identity else None), directory)
+        identity = self._doors.identity if self._doors.has_identity else None
+        osds, probes = (Osds(OsdConnections(directory, identity), directory) for _ in range(2))
         absences = ExpiredSessions(Reading(store.kv, store.seq), int(time.time()))
         self.worker = Worker(osds, absences)
         has_begun = False
@@ -200,7 +201,7 @@ class Server:
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
             group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
-        self.restore = Restore(self.core, osds, is_takeover=self._heard_s is not None)
+        self.restore = Restore(self.core, osds, probes, is_takeover=self._heard_s is not None)
         self.locking = Locking(self.core, grace=sessions, absences=absences, on_contested=self.worker.contested)
         self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
         judge = self._judge_chain if self._doors.has_identity else None

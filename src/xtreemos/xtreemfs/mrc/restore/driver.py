@@ -40,10 +40,13 @@ BATCH: Final = 32
 
 
 class Restore:
-    """See the module. `is_takeover`: a standby has all that was acknowledged, so no file waits for the first answers."""
+    """See the module. `is_takeover`: a standby has all that was acknowledged, so no file waits for the first answers.
 
-    def __init__(self, core: Core, osds: Osds, *, is_takeover: bool) -> None:
-        self._core, self._osds, self._is_takeover = core, osds, is_takeover
+    `probes` are connections for the first questions alone. They are closed afterwards, because most object servers need no other call.
+    """
+
+    def __init__(self, core: Core, osds: Osds, probes: Osds, *, is_takeover: bool) -> None:
+        self._core, self._osds, self._probes, self._is_takeover = core, osds, probes, is_takeover
         self._verifier = Verifier(core.vo, lambda mrc: (core.signer.public,) if mrc == core.group else ())
         self._forgotten = history.read(core.journal.store.kv).forgotten
         self._began_ns = time.time_ns()
@@ -86,7 +89,7 @@ class Restore:
     async def _hear(self, osd: str) -> None:
         core = self._core
         try:
-            epochs = list(self._epochs_in(osd, await self._osds.proofs(osd, core.group)))
+            epochs = list(self._epochs_in(osd, await self._probes.proofs(osd, core.group)))
             for gap in history.read(core.journal.store.kv).gaps:
                 if any(gap[0] < epoch <= gap[1] for epoch in epochs):
                     core.execute(do.Restored(gap))
@@ -99,6 +102,8 @@ class Restore:
                 log.info("whether %s has newer data than this metadata is not known yet: %s", osd, error)
         finally:
             del self._asking[osd]
+            if not self._asking:
+                await self._probes.close()
 
     def _epochs_in(self, osd: str, proofs: Iterable[bytes]) -> Iterator[int]:
         for proof in proofs:
