@@ -13,8 +13,8 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
-from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.methods import core
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.repair import copier

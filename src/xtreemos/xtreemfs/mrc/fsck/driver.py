@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck import rules
 from xtreemos.xtreemfs.mrc.fsck.repair import EPOCHS_LEAP, NUMBERS_LEAP, count_on, given_numbers, last_command
 from xtreemos.xtreemfs.mrc.fsck.rows import damaged_counts
-from xtreemos.xtreemfs.mrc.machine import placements, schema
+from xtreemos.xtreemfs.mrc.machine import history, placements, schema
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.database import LmdbKv, Lock, Store, check_format, open_store, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
