@@ -721,7 +721,10 @@ FOR_PERSONAL = {
     "cda": {"cda.personal_invite": "+", "cda.personal_remove": "M"},
     "subjects": {"personalbeat.box_dave": "+"},
     "osd": {"osd.status": "+", "osd.reads": "0", "osd.writes": "0"}
-    | {f"osd.{name}": "K" for name in ("fence", "delete", "oldblocks", "judged", "empty", "heal", "condemn", "pull")},
+    | {
+        f"osd.{name}": "K"
+        for name in ("fence", "delete", "oldblocks", "judged", "proofs", "column", "empty", "heal", "condemn", "pull")
+    },
     "mrc": {"mrc.struck": "P", "mrc.repairs": "P"},
     "mrc directly": {"mrc.names": "+"},
 }

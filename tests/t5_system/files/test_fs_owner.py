@@ -15,7 +15,9 @@ def test_a_volume_changes_its_owner_with_its_snapshots_and_files(grid):
     try:
         grid.out(f"xos fs mkvol handed && mkdir {top}/d && echo text >{top}/d/f && xos fs snapshot handed before", user="bob")
         assert grid.sh("xos fs owner handed alice", user="bob").returncode == 77
-        grid.out("xos vo invite heir")
+        token = grid.out("xos vo invite heir").split()[-1]
+        assert b"only invited" in grid.sh("xos fs owner handed heir").stderr
+        grid.out("xos vo accept - --password-stdin", user=None, stdin=f"{token}\ncorrect-horse-5\n".encode())
         until(lambda: grid.sh("xos fs owner handed heir").returncode == 0, "the new member at the metadata server")
         assert b"volumes of heir stay: handed" in grid.sh("xos vo remove heir --yes").stderr
         assert "2 files and folders" in grid.out("xos fs owner handed alice --files-of bob")

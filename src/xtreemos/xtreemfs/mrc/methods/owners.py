@@ -94,7 +94,8 @@ class Owners:
         if found := obstacle(record):
             raise UsageError(f"volume {m.name} cannot change its owner: {found[0]}", found[1])
         if m.user not in state.members:
-            raise UsageError(f"the VO has no member {m.user[:64]!r}", "`xos vo members` lists them")
+            remedy = "`xos vo members` lists them; somebody who is only invited, or is suspended, gets no volume"
+            raise UsageError(f"the VO has no member {m.user[:64]!r} who is active", remedy)
         if m.name == filescope.IMAGES and actors.ADMIN_ROLE not in state.members[m.user]:
             raise UsageError(f"volume {m.name} holds the VO's images, so only an administrator may own it")
         if m.files_of and core.state.number_of("u", m.files_of) is None and m.files_of not in state.members:
