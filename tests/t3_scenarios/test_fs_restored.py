@@ -12,6 +12,7 @@ from kits.fsgrid import patiently, sync_mount
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
+from xtreemos.xtreemfs.protocol.health import AskHealth
 
 pytestmark = pytest.mark.integrity
 
@@ -86,6 +87,11 @@ def _read_elsewhere(folder):
     return {path.name: patiently(path.read_bytes) for path in folder.iterdir()}
 
 
+def _lost(grid):
+    """Return how many files the metadata server reports to `xos health` as lost."""
+    return ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]["lost"]
+
+
 def _deleted(grid, count):
     """Tell whether every object server has deleted so many files."""
 
@@ -138,14 +144,19 @@ def test_files_that_are_newer_than_restored_metadata_are_right_or_fail(encrypt):
         assert (here / "unchanged").stat().st_mtime_ns == times["unchanged"]
         wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
         assert "7 had newer data, and 2 have none" in grid.mrc.text(), grid.mrc.text()
+        assert _lost(grid) == 2
         grid.mrc.kill()
         grid.mrc.start()
+        (here / "later").mkdir()
+        sync_mount(here)  # the server answers again
+        wait_for(lambda: _lost(grid) == 2, "the count of lost files after a restart")
         for name in ("renamed-over", "deleted"):
             with pytest.raises(OSError, match="Input/output"):
                 (here / name).read_bytes()
             (here / name).unlink()
             (here / name).write_text("recovered")
             assert (here / name).read_text() == "recovered"
+        wait_for(lambda: _lost(grid) == 0, "the end of the report")
 
 
 @pytest.mark.log_warnings(".")

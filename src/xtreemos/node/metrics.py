@@ -62,7 +62,7 @@ FAMILIES = {
     "xos_fs_silent_metadata_servers": Family("gauge", "Metadata servers whose files are not counted."),
     "xos_fs_files": Family("gauge", "Files of the VO, including removed files that a snapshot has."),
     "xos_fs_troubled_files": Family(
-        "gauge", "Files by trouble: unreachable, short, damaged, partial, outside, stuck, failing.", (*_OF_VO, "trouble")
+        "gauge", "Files by trouble: unreachable, short, damaged, partial, outside, stuck, failing, lost.", (*_OF_VO, "trouble")
     ),
     "xos_fs_snapshot_bytes": Family("gauge", "Disk space that only snapshots hold."),
     "xos_fs_volumes_without_backup": Family("gauge", "Volumes that have no complete backup."),

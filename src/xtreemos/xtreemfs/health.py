@@ -25,6 +25,7 @@ FILE_PROBLEMS: Final = {
     "outside": ("a replica outside the disks of the volume", "make room on the machines that `xos fs disks` allows"),
     "stuck": ("no allowed machine with room for another replica", "add space, or allow more machines with `xos fs disks`"),
     "failing": ("a repair that keeps failing", "`xos fs health --paths` names the reason and the files"),
+    "lost": ("no data since a restore", "run `xos fs fsck --repair` on the core node, and remove the files that it still lists"),
 }
 _WITH_ALL_UP: Final = {
     "unreachable": "all storage nodes are up, so take the files that `xos fs health --paths` names from a backup with `xos fs recover`",

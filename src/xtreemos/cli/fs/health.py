@@ -47,6 +47,8 @@ def health(
 
 def screen(report: Report, *, with_paths: bool) -> str:
     """Return a report for people."""
+    from xtreemos.xtreemfs.health import FILE_PROBLEMS
+
     count = len(report.problems)
     lines = [
         f"{count} {'problem' if count == 1 else 'problems'}:" if count else "healthy",
@@ -59,9 +61,7 @@ def screen(report: Report, *, with_paths: bool) -> str:
     files = report.files
     if report.paths:
         lines += ["", *(f"{path}: {trouble}" for path, trouble in report.paths)]
-    elif not with_paths and (
-        files.unreachable or files.short or files.damaged or files.partial or files.stuck or files.outside or files.failing
-    ):
+    elif not with_paths and any(getattr(files, name) for name in FILE_PROBLEMS):
         lines += ["", "`xos fs health --paths` names the files"]
     return "\n".join(lines)
 

@@ -292,7 +292,7 @@ class Server:
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
-            Reporting(self.core, self.repairing).handlers(), self.readers.handlers(), {"mrc.uses": Uses(self.core).find},
+            Reporting(self.core, self.repairing, self.restore).handlers(), self.readers.handlers(), {"mrc.uses": Uses(self.core).find},
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone}, self.moves.handlers(),
             Owners(self.core, self.admin, self._refuse, self.audit).handlers(),
         )  # fmt: skip

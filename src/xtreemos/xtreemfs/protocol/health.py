@@ -42,6 +42,8 @@ class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
     """Repair was tried several times and has failed."""
     partial: int = 0
     """A replica lacks the file as one of its snapshots shows it."""
+    lost: int = 0
+    """The data was deleted or moved after the backup from which the metadata was restored."""
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):

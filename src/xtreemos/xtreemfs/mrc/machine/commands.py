@@ -467,6 +467,8 @@ class Restored(Command, frozen=True, array_like=True, tag=57):
     """An object server has proved that epochs of this gap were given (`history`). None: all files have been compared since."""
 
     gap: tuple[int, int] | None
+    has_lost: bool = True
+    """See `History.has_lost`."""
 
 
 class CatchUp(Command, frozen=True, array_like=True, tag=58):

@@ -32,6 +32,8 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     """What the last starts have skipped, the newest last."""
     forgotten: Gap | None = None
     """These epochs were given after all, and not every file has been compared with its object servers since."""
+    has_lost: bool = False
+    """Files with the flag `LOST` may exist, so each start looks for them."""
 
 
 def read(kv: Kv) -> History:
@@ -54,7 +56,8 @@ def skip(kv: Kv, last: int) -> None:
     gaps, first = held.gaps, unused - 1
     if gaps and unused <= gaps[-1][1]:  # no epoch was given since the last gap
         gaps, first = gaps[:-1], gaps[-1][0]
-    kv.put(schema.HISTORY, msgspec.msgpack.encode(History((*gaps, (first, last))[-GAPS_MAX:], held.forgotten)))
+    held = msgspec.structs.replace(held, gaps=(*gaps, (first, last))[-GAPS_MAX:])
+    kv.put(schema.HISTORY, msgspec.msgpack.encode(held))
 
 
 def restored(state: State, c: do.Restored) -> None:
@@ -63,7 +66,7 @@ def restored(state: State, c: do.Restored) -> None:
     gaps = tuple(gap for gap in held.gaps if c.gap is None or gap != c.gap)
     both = [gap for gap in (held.forgotten, c.gap) if gap is not None]
     forgotten = None if c.gap is None else (min(low for low, _high in both), max(high for _low, high in both))
-    state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History(gaps, forgotten)))
+    state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History(gaps, forgotten, c.has_lost)))
 
 
 def catch_up(state: State, c: do.CatchUp) -> None:

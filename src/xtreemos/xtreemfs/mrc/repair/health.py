@@ -14,6 +14,7 @@ from xtreemos.xtreemfs.mrc.methods.snapshots import lack_of_room
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.paths import paths_of
 from xtreemos.xtreemfs.mrc.repair.survey import trouble_of
+from xtreemos.xtreemfs.mrc.restore.driver import Restore
 from xtreemos.xtreemfs.protocol.calls import message_of
 from xtreemos.xtreemfs.protocol.health import LATE_S, REASONS_MAX, AskHealth, FileCounts, Health
 from xtreemos.xtreemfs.protocol.messages import Who
@@ -23,8 +24,8 @@ from xtreemos.xtreemfs.protocol.repair import NAMED_MAX
 class Reporting:
     """Serves `mrc.health` from what repair knows."""
 
-    def __init__(self, core: Core, repairing: Repairing) -> None:
-        self._core, self._repairing = core, repairing
+    def __init__(self, core: Core, repairing: Repairing, restore: Restore) -> None:
+        self._core, self._repairing, self._restore = core, repairing, restore
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
@@ -48,6 +49,7 @@ class Reporting:
             stuck=survey.stuck,
             failing=len(failing),
             partial=len(repairing.partial()),
+            lost=len(self._restore.lost()),
         )
         reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
         removed_bytes = min(survey.removed_bytes, FILE_BYTES_MAX)
@@ -82,6 +84,7 @@ class Reporting:
         known = dict.fromkeys(repairing.partial(), "a replica lacks a snapshot")
         known |= dict.fromkeys(repairing.damaged.files(), "a replica is damaged")
         known |= {ino: f"repair fails: {reason}" for ino, reason in repairing.failing().items()}
+        known |= dict.fromkeys(self._restore.lost(), "it has no data since the metadata was restored")
         troubles = dict(itertools.islice((row for row in known.items() if volume_of(row[0]) in volumes), NAMED_MAX))
         async for placement, record in repairing.placements():
             if record.id in volumes and len(troubles) < NAMED_MAX:

@@ -60,6 +60,7 @@ class Restore:
         """Object server -> when it has failed to describe a column."""
         self._compared: set[int] = set()
         self._counts = Counter[str]()
+        self._lost: set[int] = set()
         self._tasks = background_tasks()
         core.roster.watchers.append(lambda osds: self._unheard.update(set(osds) - self._heard))
         core.compare_by(self)
@@ -67,6 +68,8 @@ class Restore:
     async def run(self) -> None:
         """Ask and compare, for ever."""
         try:
+            if history.read(self._core.journal.store.kv).has_lost:
+                self._tasks.start(self._find_lost(), "looking for the files that a restore has lost")
             while True:
                 self._unheard &= self._core.roster.followed - self._heard
                 for osd in self._unheard:
@@ -173,8 +176,32 @@ class Restore:
             command = do.CatchUp(ino, time.time_ns(), verdict.size, verdict.blocks, verdict.layout_version, verdict.is_lost)
             core.execute(command, volume_of(ino))
             self._counts.update(lost=verdict.is_lost, newer=verdict.size >= 0)
+            if verdict.is_lost:
+                self._lost.add(ino)
             core.leasing.feed(table.Vacate((ino,)) if verdict.is_lost else table.Doubt((ino,)))
         self._compared.add(ino)
+
+    # -- lost files ------------------------------------------------------------------------------------------------------
+
+    def lost(self) -> set[int]:
+        """Return the files that have no data since a restore."""
+        self._lost = set(filter(self._is_lost, self._lost))
+        return self._lost
+
+    def _is_lost(self, ino: int) -> bool:
+        inode = self._core.raw_state.find_inode(ino)
+        return inode is not None and bool(inode.nlink and inode.flags & LOST)
+
+    async def _find_lost(self) -> None:
+        files = self._core.files_at(lambda _placement: True)
+        while batch := list(itertools.islice(files, BATCH)):
+            self._lost.update(filter(self._is_lost, batch))
+            await asyncio.sleep(0)
+        if self._forgotten is None and not self.lost():
+            try:
+                self._core.execute(do.Restored(None, has_lost=False))
+            except FsError as error:  # the disk is full
+                log.info("the next start looks for lost files again: %s", error)
 
     # -- all files -------------------------------------------------------------------------------------------------------
 
