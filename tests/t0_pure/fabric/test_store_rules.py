@@ -166,12 +166,27 @@ def test_only_a_replica_that_lastingly_lacks_what_two_others_have_is_replaced():
 
 
 def test_a_store_is_given_up_only_beside_two_whole_ones():
-    def may(n2, n3, ailment=""):
-        return replicas.can_do_without("n1", {LOG: {"n2": Replica(9, 9)}}, {LOG: {"n2": n2, **n3}}, {"n2": "", "n3": ailment})
+    def may(n2, n3, healthy=("n2", "n3")):
+        return replicas.can_do_without(healthy, [{LOG: {"n2": Replica(9, 9)}}, {LOG: {"n2": n2, **n3}}])
 
     whole = Replica(9, 9)
     assert may(whole, {"n3": whole})
     assert not may(whole, {"n1": whole})
-    assert not may(whole, {"n3": whole}, "catching up")
+    assert not may(whole, {"n3": whole}, ["n2"])
     assert not may(whole, {"n3": Replica(4, 4)})
     assert not may(whole, {"n3": Replica(9, 5)})
+    assert not may(Replica(101, 50), {"n3": Replica(100, 90)}), "replicas that cannot be compared do not agree"
+
+
+def test_each_busy_stream_must_have_agreed_when_it_was_last_comparable():
+    def may(*looks):
+        streams = (LOG, StreamId("A", "KV_vo"))
+        return replicas.can_do_without(
+            ("n2", "n3"),
+            [{}, *({one: {"n2": Replica(9, 9), "n3": n3} for one, n3 in zip(streams, look, strict=True)} for look in looks)],
+        )
+
+    same, ahead, short = Replica(9, 9), Replica(10, 10), Replica(9, 5)
+    assert may((same, ahead), (ahead, same))
+    assert not may((same, ahead), (same, ahead))
+    assert not may((same, ahead), (short, ahead), (ahead, same))

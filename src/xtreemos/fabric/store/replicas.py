@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 LASTING_S: Final = 10.0
@@ -40,14 +40,21 @@ def fuller_than_leader(replicas: Mapping[str, Replica]) -> str | None:
     return max(fuller)[1] if fuller else None
 
 
-def can_do_without(own: str, earlier: Replicas, later: Replicas, health: Mapping[str, str]) -> bool:
-    """Tell, by two reports in a row, whether two other servers are healthy, have every stream up to date, and agree."""
-    for stream, replicas in later.items():
-        others = [one for server, one in replicas.items() if server != own and health.get(server) == ""]
-        newest = max((one.last_seq for one in earlier.get(stream, replicas).values()), default=0)
-        if len(others) < 2 or any(one.last_seq < newest or surplus(others[0], one) for one in others):
+def can_do_without(others: Collection[str], looks: Sequence[Replicas]) -> bool:
+    """Tell, by reports in a row, whether two other servers have every stream up to date, and were seen to agree on each."""
+    return bool(looks[-1]) and all(_agree(others, [look.get(stream, {}) for look in looks]) for stream in looks[-1])
+
+
+def _agree(others: Collection[str], rows: Sequence[Mapping[str, Replica]]) -> bool:
+    """The latest report in which a stream's replicas end at the same sequence decides. Those of a busy stream often do not."""
+    newest = max((one.last_seq for one in rows[0].values()), default=0)
+    for row in reversed(rows[1:]):
+        found = [one for server, one in row.items() if server in others]
+        if len(found) < 2 or any(one.last_seq < newest for one in found):
             return False
-    return bool(later)
+        if None not in (more := [surplus(found[0], one) for one in found]):
+            return not any(more)
+    return False
 
 
 class _Suspicion(NamedTuple):

@@ -31,6 +31,7 @@ THOROUGH_S: Final = 3600.0
 AGAIN_S: Final = 600.0
 """A running server is not ended for damage more often than this."""
 STEP_DOWNS_MAX: Final = 10
+LOOKS_MAX: Final = 30
 RESTORE: Final = "restore the latest backup with `xos vo recover VO`; without one on this node, use `xos core restore --from REPOSITORY --replace`"
 
 Connect = Callable[[Sequence[str]], Awaitable[SystemAccount]]
@@ -168,8 +169,14 @@ class FabricStore:
 
 
 async def _can_do_without(config: ServerConfig, system: SystemAccount) -> bool:
-    earlier, health = await system.replicas(), await system.health(len(config.peers))
-    return replicas.can_do_without(config.name, earlier, await system.replicas(), health)
+    looks, health = [await system.replicas()], await system.health(len(config.peers))
+    others = [server for server, ailment in health.items() if server != config.name and not ailment]
+    for _ in range(LOOKS_MAX if len(others) >= 2 else 0):
+        looks.append(await system.replicas())
+        if replicas.can_do_without(others, looks):
+            return True
+        await asyncio.sleep(0.1)  # for another sample of the busy streams
+    return False
 
 
 def _set_aside(store: Path, why: str) -> Path:
