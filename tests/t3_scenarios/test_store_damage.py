@@ -13,11 +13,14 @@ import pytest
 
 from kits import nats, stores
 from kits.nats import NatsGrid
-from xtreemos.errors import XosError
-from xtreemos.fabric import grow, kv, stream
+from xtreemos.errors import NotFound, XosError
+from xtreemos.fabric import diskroom, grow, kv, stream
+from xtreemos.fabric.errors import ApiError
 from xtreemos.fabric.natsserver import find_binary
 from xtreemos.fabric.store import damage, gate, ledger
+from xtreemos.node.core import disk
 from xtreemos.node.core import store as watching
+from xtreemos.node.vo import backups
 
 pytestmark = [pytest.mark.soak(case="damage"), pytest.mark.timeout(400), pytest.mark.log_warnings("damaged store")]
 COUNT = 30
@@ -188,13 +191,48 @@ def test_one_damaged_store_of_three_heals(tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", OF_STREAMS | OF_EARLY_BLOCKS | OF_SETTINGS)
-def test_a_lone_server_starts_without_a_damaged_account(tmp_path, kind):
+def test_a_lone_server_starts_without_a_damaged_stream(tmp_path, kind):
     async def claim():
         async with NatsGrid(tmp_path) as grid:
             filled = await damaged(grid, kind)
             await filled.server.start()
-            assert await stream.stream_names(filled.fabric) == []
+            is_of_log = kind in ("flip-length", "truncate") or kind.endswith("-log")
+            assert await stream.stream_names(filled.fabric) == (["KV_vo"] if is_of_log else [])
             assert watching.troubles(filled.store.parent) == {"store-lost"}
+
+    asyncio.run(claim())
+
+
+@pytest.mark.parametrize("is_created_first", [False, True])
+def test_a_lost_stream_is_not_created_empty_and_its_restore_leaves_the_registry_alone(tmp_path, is_created_first):
+    async def claim():
+        async with NatsGrid(tmp_path / "nats") as grid:
+            filled, shard = await Filled(grid).open(), {"name": "LOG1", "subjects": ["shard"]}
+            fabric, account = filled.fabric, grid.account.public
+            await stream.ensure_stream(fabric, shard)
+            await stream.append(fabric, "shard", b"record")
+            await backups.back_up(fabric, tmp_path / "backups", "2026-02-01")
+            await filled.write()
+            await filled.server.restart()
+            await filled.server.stop()
+            shutil.rmtree(stores.stream_folder(filled.store, "LOG1"))
+            await filled.server.start()
+            with pytest.raises(NotFound), damage.restoring(filled.store, account):
+                await backups.recover(fabric, tmp_path / "backups", "2026-02-02")
+            for _ in range(2):
+                with pytest.raises(ApiError, match="creating store"):
+                    await stream.ensure_stream(fabric, shard)
+                await filled.server.restart()
+            health = await filled.system.health(1)
+            assert disk.judge("n1", filled.server.config.name, "", diskroom.look(filled.store), health, 1).users == ""
+            with damage.restoring(filled.store, account) as lost:
+                if is_created_first:
+                    await stream.ensure_stream(fabric, shard)
+                await backups.recover(fabric, tmp_path / "backups", None, lost=lost)
+            await filled.server.restart()
+            assert (await stream.read_last(fabric, "LOG1", "shard")).data == b"record"
+            await filled.check_reads()
+            assert watching.troubles(filled.store.parent) == {"store-replaced"}
 
     asyncio.run(claim())
 

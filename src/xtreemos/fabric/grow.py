@@ -68,15 +68,23 @@ async def _backup_one(fabric: Fabric, name: str, folder: Path) -> None:
     (folder / f"{name}.json").write_text(json.dumps({formats.FIELD: formats.FIRST, "config": facts["config"], "state": facts["state"]}))
 
 
-async def restore(fabric: Fabric, folder: Path, *, copies: int | None = None) -> list[str]:
-    """Bring back every stream of a `backup` that is not there; returns the names in the folder. May be repeated."""
-    names = sorted(path.stem for path in folder.glob("*.json"))
+async def restore(fabric: Fabric, folder: Path, *, copies: int | None = None, lost: Collection[str] = ()) -> list[str]:
+    """Bring back every stream of a `backup` that is not there; returns the names in the folder. May be repeated.
+
+    A stream in `lost` is also replaced if it ends before its backup does: its first use has created it anew.
+    """
+    names = names_in(folder)
     present = set(await stream_names(fabric))
     for name in names:
         facts = formats.from_json(folder / f"{name}.json", (folder / f"{name}.json").read_bytes(), dict[str, Any])
-        if name not in present:
+        if name not in present or (name in lost and await _last_seq(fabric, name) < int(facts["state"]["last_seq"])):
             await _restore_patiently(fabric, name, folder, facts, copies)
     return names
+
+
+def names_in(folder: Path) -> list[str]:
+    """Return the streams of a `backup`."""
+    return sorted(path.stem for path in folder.glob("*.json"))
 
 
 async def _restore_patiently(fabric: Fabric, name: str, folder: Path, facts: dict[str, Any], copies: int | None) -> None:
@@ -136,12 +144,12 @@ def _check(answer: bytes, name: str) -> None:
         )
 
 
-async def restore_grown(fabrics: Sequence[tuple[Fabric, Path]], *, copies: int = 3, timeout_s: float = 60) -> None:
+async def restore_grown(fabrics: Sequence[tuple[Fabric, Path]], *, copies: int = 3, timeout_s: float = 60, lost: Collection[str] = ()) -> None:
     """After the restart as a cluster: restore the backup of each account and wait until every stream has all its copies."""
     deadline_s = time.monotonic() + timeout_s
     for fabric, folder in fabrics:
         await _wait_cluster(fabric, copies, deadline_s)
-        await restore(fabric, folder, copies=copies)
+        await restore(fabric, folder, copies=copies, lost=lost)
         await scale_streams(fabric, copies, timeout_s=max(1.0, deadline_s - time.monotonic()))
 
 

@@ -379,8 +379,7 @@ class Admin(Component):
         runtime = self._head_runtime(call)
         if runtime.secrets is None:
             return {"vo": runtime.vo, "site": runtime.site, "day": await site_backups.recover(runtime, call.params.get("day"))}
-        folder = self.node.paths.backups(runtime.vo)
-        return {"vo": runtime.vo, "day": await backups.recover(runtime.fabric, folder, call.params.get("day"))}
+        return {"vo": runtime.vo, **await self._features.core.recover(runtime, call.params.get("day"))}
 
     async def _vo_rescue(self, call: ServerCall) -> Any:
         """`vo.rescue {vo, user}` of root: makes a user an administrator; answers an invitation, as `cda.invite` does."""

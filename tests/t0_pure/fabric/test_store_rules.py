@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import struct
 
 import pytest
@@ -141,13 +142,34 @@ def test_a_seal_is_void_once_a_server_has_written(bucket):
     assert not bucket.found()
 
 
-def test_a_lone_server_sets_only_the_damaged_account_aside(bucket):
-    (other := bucket.store / "jetstream/B/streams/KV_vo").mkdir(parents=True)
-    bucket.path(2).unlink()
-    assert gate.admit(bucket.store)
-    assert other.exists()
-    assert damage.unrestored_accounts(bucket.store.parent) == {"A"}
-    assert (damage.newest_aside(bucket.store.parent) / "A/streams/KV_vo/msgs/1.blk").exists()
+ALL = {"KV_vo", "KV_pub", "JOBLOG", "JOBSUB", "KV_kept", "KEPT_a", "KEPT_b", "LOG1", "LOG10"}
+
+
+@pytest.mark.parametrize(
+    ("name", "others"),
+    [("LOG1", ""), ("JOBSUB", "JOBLOG"), ("KEPT_a", "KEPT_b KV_kept"), ("KV_pub", "KV_vo JOBLOG JOBSUB")],
+)
+def test_a_lone_server_sets_aside_only_the_streams_that_depend_on_the_damaged_one(tmp_path, name, others):
+    streams, lost = {one: Stream(tmp_path, one) for one in ALL}, {name, *others.split()}
+    store = streams[name].store
+    (other := store / f"jetstream/B/streams/{name}").mkdir(parents=True)
+    streams[name].write(1, (1, b"a"))
+    assert gate.admit(store)
+    streams[name].path(1).unlink()
+    assert gate.admit(store)
+    assert other.is_dir()
+    assert damage.lost_streams(store, "A") == lost == {one for one in ALL if not streams[one].folder.is_dir()}
+    assert {path.name for path in damage.newest_aside(tmp_path).glob("A/streams/*")} == lost
+
+
+@pytest.mark.parametrize(("gone", "lost"), [({"LOG1"}, {"LOG1"}), ({"KEPT_a"}, set()), (ALL, set())])
+def test_a_vanished_stream_is_lost_unless_it_may_have_been_deleted(tmp_path, gone, lost):
+    streams, store = {one: Stream(tmp_path, one) for one in ALL}, tmp_path / "alone"
+    assert gate.admit(store)
+    for name in gone:
+        shutil.rmtree(streams[name].folder)
+    assert gate.admit(store)
+    assert damage.lost_streams(store) == lost
 
 
 def compared(*looks):

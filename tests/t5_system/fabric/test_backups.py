@@ -134,6 +134,9 @@ def _check_restore(lab, *, back_up: str, restore: str) -> None:
         on_n2(work)
     assert on_n2(f"xos kill {earlier}; xos wait {earlier}; echo $?") == "143\n"
     lab.out(restore, user=None, timeout_s=120)
+    if "xos vo recover" in restore:  # it ends the logins, and the lab logs a member in at the next command
+        for node in ("n1", "n2"):
+            lab.sh("xos logout", node=node)
     until(lambda: lab.sh("xos ps", node="n2").returncode == 0, "the login works", 60)
     assert on_n2(f"xos wait {earlier}; echo $?") == "143\n"
     assert on_n2(work) == "written\n"

@@ -76,6 +76,7 @@ def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_work
     with own_lab(f"t5-{os.getpid()}-lone", "--nodes", "2", "--core", "1", timeout_s=240) as grid:
         job, process = start_job(grid, "n1", "n2")
         grid.out("xos vo group alice kept")
+        login = json.loads(grid.out("xos whoami --json"))["sid"]
         grid.out("xos vo backup demo" + ("" if is_running else " && xos down"), user=None)
         stores.flip_record(stores.stream_folder(state(grid, "n1") / "fabric/alone", "KV_vo"), ".user.alice")
         if is_running:
@@ -87,14 +88,33 @@ def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_work
         assert "had a damaged store" in grid.sh("xos status", user=None).stdout.decode()
         assert grid.sh("xos vo backup demo", user=None).returncode, "the good backup would be replaced"
 
-        grid.out("xos vo recover demo", user=None, timeout_s=120)
+        assert json.loads(grid.out("xos vo recover demo --json", user=None, timeout_s=120))["logins_ended"]
+        grid.sh("cd /; xos logout")  # the lab logs a member in at the next command
         until(lambda: b"kept" in grid.sh("xos vo members --json").stdout, "the members are back", 90)
+        assert login not in grid.out("xos vo sessions --json")
         until(lambda: job in grid.sh("cd /; xos ps").stdout.decode(), "a manager knows the job", 90)
         grid.out("cd /; xos wait $(xos sub -n --files none -- true)")
         assert sleeper(grid, "n2") == process
         until(lambda: "xos vo recover" not in problems(grid), "the remedy has worked", 60)
         shutil.rmtree(state(grid, "n1") / "fabric/damaged")
         until(lambda: "store" not in problems(grid), "the warning ends", 60)
+
+
+@soak
+def test_a_lone_core_node_with_a_damaged_job_log_keeps_its_registry():
+    with own_lab(f"t5-{os.getpid()}-jobs", "--nodes", "2", "--core", "1", timeout_s=240) as grid:
+        job, process = start_job(grid, "n1", "n2")
+        grid.out("xos vo backup demo", user=None)
+        grid.out("xos vo group alice later")
+        grid.out("xos down", user=None)
+        shutil.rmtree(stores.stream_folder(state(grid, "n1") / "fabric/alone", "JOBLOG"))
+        grid.out("xos up", user=None)
+        until(lambda: "run `xos vo recover VO` there" in problems(grid), "health names the restore", 90)
+        assert json.loads(grid.out("xos vo recover demo --json", user=None, timeout_s=120))["logins_ended"] == 0
+        until(lambda: job in grid.sh("cd /; xos ps").stdout.decode(), "a manager knows the job", 90)
+        assert "later" in grid.out("xos vo members --json")
+        grid.out("cd /; xos wait $(xos sub -n --files none -- true)")
+        assert sleeper(grid, "n2") == process
 
 
 @soak

@@ -347,6 +347,10 @@ def recover(
     answer = context.run(context.admin_call("vo.recover", {"vo": name, "day": day}, timeout_s=None))
     then = f"; site {answer['site']} serves once a head has copied the registry from a core node" if "site" in answer else ""
     _print(answer, as_json, f"what the fabric lacked of VO {name} is back, as it was on {answer['day']}{then}")
+    if names := answer.get("not_in_backup"):
+        print(f"xos: the lost streams {', '.join(names)} are newer than that backup, so they start empty", file=sys.stderr)
+    if answer.get("logins_ended"):
+        print("xos: all logins in the restored registry are ended, so members must log in again", file=sys.stderr)
     if "site" not in answer:
         undone = "later suspensions, removals of nodes and revocations of robots' tokens are undone"
         print(f"xos: if the registry was restored, {undone}; repeat those that `xos vo audit {name}` lists", file=sys.stderr)

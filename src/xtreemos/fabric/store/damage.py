@@ -1,6 +1,8 @@
 """The files by which a server's folder records damage: the note of a store that is held back, and the stores that are set aside.
 
 A store is set aside in `damaged/TIME/`, with its note in `found.txt`, and stays there until the operator deletes that folder.
+A stream that awaits its restore has the empty mark `lost/ACCOUNT/NAME` in its store. An empty file also takes the place of the stream's
+folder, so that the server cannot create an empty stream of that name.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ import contextlib
 import fcntl
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +19,7 @@ from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
 
 ASIDE: Final = "damaged"
 NOTE: Final = "found.txt"
+LOST: Final = "lost"
 
 
 @contextlib.contextmanager
@@ -43,14 +46,15 @@ def why_held(store: Path) -> str:
         return ""
 
 
-def set_aside(store: Path, parts: Sequence[Path], why: str) -> Path:
-    """Move the whole store, or the folders of some accounts, to a new folder, and return that folder. Raises OSError."""
+def set_aside(store: Path, parts: Mapping[str, Path], why: str) -> Path:
+    """Move the whole store, or the folders of some streams, to these names in a new folder, and return that folder. Raises OSError."""
     folder = store.parent / ASIDE / time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(folder / NOTE, f"{why}\n".encode())
-    for part in parts:
-        part.rename(folder / part.name)
-        sync_path(folder)
+    for name, part in parts.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        part.rename(folder / name)
+        sync_path((folder / name).parent)
         sync_path(part.parent)
     store.mkdir(mode=0o700, exist_ok=True)
     return folder
@@ -61,8 +65,40 @@ def newest_aside(folder: Path) -> Path | None:
     return max((note.parent for note in (folder / ASIDE).glob(f"*/{NOTE}")), default=None)
 
 
-def unrestored_accounts(folder: Path) -> set[str]:
-    """Return the accounts whose streams a lone server has set aside, and which no store has again."""
-    aside = {path.parent.name for path in (folder / ASIDE).glob("*/*/streams")}
-    stores = [folder / "alone", *folder.glob("cluster*/")]  # the grid may have grown since
-    return {account for account in aside if not any((store / f"jetstream/{account}/streams/KV_vo").exists() for store in stores)}
+def lost_streams(store: Path, account: str = "*") -> set[str]:
+    """Return the names of the streams that await their restore, by default of all accounts."""
+    return {mark.name for mark in store.glob(f"{LOST}/{account}/[!.]*")}
+
+
+def mark_lost(store: Path, account: str, names: Iterable[str]) -> None:
+    """Note that these streams await their restore. Raises OSError."""
+    for name in names:
+        (store / LOST / account).mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(store / LOST / account / name, b"")
+        sync_path(store / LOST)
+        sync_path(store)
+
+
+def reserve_lost(store: Path) -> None:
+    """Keep the server from creating the streams that await their restore. Raises OSError."""
+    for mark in store.glob(f"{LOST}/*/[!.]*"):
+        place = store / "jetstream" / mark.parent.name / "streams" / mark.name
+        if not place.exists():
+            place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            place.touch()
+
+
+@contextlib.contextmanager
+def restoring(store: Path, account: str) -> Iterator[Collection[str]]:
+    """Let the server create an account's lost streams, and give their names. The marks go only if the block succeeds. Raises OSError."""
+    names = lost_streams(store, account)
+    try:
+        for place in filter(Path.is_file, (store / "jetstream" / account / "streams" / name for name in names)):
+            place.unlink()
+        yield names
+        for name in names:
+            (store / LOST / account / name).unlink(missing_ok=True)
+            sync_path(store / LOST / account)
+    finally:
+        if not any(store.glob("jetstream/*/_js_")):  # one member of a cluster cannot refuse a stream
+            reserve_lost(store)

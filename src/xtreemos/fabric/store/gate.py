@@ -4,8 +4,8 @@
     python -m xtreemos.fabric.store.gate quick|thorough CONFIG      survey the running server's store; prints the damage
 
 nats-server cuts a damaged file off and serves the rest, as a follower and as a leader (its issue 7549). So a damaged replica is held back here
-until xosd has set it aside (`node/core/store.py`). A lone server has nobody to copy from: it starts without the streams of the damaged
-accounts, whose VOs then stop until they are restored.
+until xosd has set it aside (`node/core/store.py`). A lone server has nobody to copy from: it starts without the damaged streams,
+which are unavailable until they are restored.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from xtreemos.fabric.store import damage, ledger
+from xtreemos.fabric.store import damage, ledger, rules
 from xtreemos.fabric.store.survey import Finding, survey
 
 LONE_STORE: Final = "alone"
@@ -76,9 +76,24 @@ def admit(store: Path) -> bool:
             if store.name != LONE_STORE:
                 damage.hold(store, describe(found))
                 return False
-            accounts = [store / "jetstream" / account for account in sorted({one.account for one in found})]
-            _say(f"the streams of the damaged VOs are set aside in {damage.set_aside(store, accounts, describe(found))}")
+            _say(f"the damaged streams are set aside in {_set_streams_aside(store, found)}")
+        if store.name == LONE_STORE:
+            damage.reserve_lost(store)
         return True
+
+
+def _set_streams_aside(store: Path, found: Sequence[Finding]) -> Path:
+    """The damaged streams move last, so that the next start finds them again if this one is interrupted."""
+    root, damaged, lost = store / "jetstream", {one.folder for one in found}, set[str]()
+    for one in found:
+        present = [folder.name for folder in root.glob(f"{one.account}/streams/[!.]*/")]
+        names = rules.restored_with(one.name, present)
+        damage.mark_lost(store, one.account, names)
+        lost |= {f"{one.account}/streams/{name}" for name in names}
+    parts = {name: root / name for name in (*sorted(lost - damaged), *sorted(damaged)) if (root / name).is_dir()}
+    folder = damage.set_aside(store, parts, describe(found))
+    damage.reserve_lost(store)
+    return folder
 
 
 def _say(line: str) -> None:

@@ -15,6 +15,19 @@ from xtreemos.fabric.store.ledger import Block, Log
 
 MARKER_SEEN_S: Final = 240.0
 """A deleted or expired key leaves a marker for at least 300 s (`kv.MARKER_S`), so surveys that are closer than this miss none."""
+REGISTRY: Final = ("KV_vo", "KV_pub")
+JOBS: Final = ("JOBLOG", "JOBSUB")
+DURABLE_TOPICS: Final = ("KV_kept", "KEPT_")
+
+
+def restored_with(damaged: str, present: Iterable[str]) -> set[str]:
+    """Return a damaged stream, and those that hold its sequences or whose sequences it holds: they must come from one backup.
+
+    The job log counts submissions, and its epochs are revisions of the registry. `KV_kept` has the subscribers' positions.
+    """
+    groups = {REGISTRY: REGISTRY + JOBS, JOBS: JOBS, DURABLE_TOPICS: DURABLE_TOPICS}
+    prefixes = next((group for own, group in groups.items() if damaged.startswith(own)), ())
+    return {damaged, *(name for name in present if name.startswith(prefixes))}
 
 
 class Keys(NamedTuple):

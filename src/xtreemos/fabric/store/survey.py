@@ -43,8 +43,12 @@ class Finding(NamedTuple):
     def account(self) -> str:
         return self.folder.partition("/")[0]
 
+    @property
+    def name(self) -> str:
+        return self.folder.rpartition("/")[2]
+
     def __str__(self) -> str:
-        return f"{self.folder.rpartition('/')[2]}: {self.text}"
+        return f"{self.name}: {self.text}"
 
 
 def survey(store: Path, before: Ledger, *, is_thorough: bool) -> tuple[Ledger, list[Finding]]:
@@ -63,9 +67,20 @@ def survey(store: Path, before: Ledger, *, is_thorough: bool) -> tuple[Ledger, l
             reader.damage = [f"a file cannot be read: {error.strerror}"] if error.errno in _DISK_ERRORS else []
             logs[name] = reader.before
         found += [Finding(name, text) for text in reader.damage[:1]]
+    if not groups:  # a member of a cluster copies a missing stream
+        found += _vanished(root, before)
     if before.is_sealed and not found:
         found = list(_changed_since_seal(before, logs))
     return Ledger(logs | {one.folder: before.logs.get(one.folder, Log()) for one in found}), found
+
+
+def _vanished(root: Path, before: Ledger) -> Iterator[Finding]:
+    """Apart from durable topics, streams are deleted only together with all others of their account."""
+    for name in before.logs:
+        folder = root / name
+        is_lasting = not folder.name.startswith(DELETED_PREFIX)
+        if is_lasting and not folder.exists() and any(folder.parent.glob("[!.]*/")):
+            yield Finding(name, "its folder is missing")
 
 
 def _changed_since_seal(before: Ledger, logs: dict[str, Log]) -> Iterator[Finding]:

@@ -98,6 +98,13 @@ class CoreService(Component):
         assert self.fabric_store is not None
         await self.fabric_store.before_copy(runtime.fabric, runtime.issued.trust.document.nats_account)
 
+    async def recover(self, runtime: VoRuntime, day: str | None) -> dict[str, Any]:
+        """Restore the streams that a VO has lost. Raises XosError."""
+        from xtreemos.node.core import recovery
+
+        assert self.fabric_store is not None
+        return await recovery.recover(runtime, self.fabric_store.folder, self._node.paths.backups(runtime.vo), day)
+
     async def serve_vo(self, runtime: VoRuntime) -> None:
         if runtime.secrets is not None:
             self._node.spawn(authority.renew_for_ever(runtime), f"authority {runtime.vo}")

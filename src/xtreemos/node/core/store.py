@@ -41,7 +41,7 @@ def troubles(folder: Path) -> set[str]:
     """Return the words of `health.troubles` for a server's folder."""
     if any(damage.why_held(store) for store in folder.glob("cluster*/")):
         return {"store-held"}
-    if damage.unrestored_accounts(folder):
+    if any(damage.lost_streams(store) for store in folder.glob("*/")):
         return {"store-lost"}
     return {"store-replaced"} if damage.newest_aside(folder) else set()
 
@@ -82,6 +82,10 @@ class FabricStore:
         self._surveyed_s = self._thorough_s = time.monotonic()  # the gate surveys at the server's start
 
     @property
+    def folder(self) -> Path:
+        return self._server().store_dir
+
+    @property
     def differs(self) -> bool:
         """Whether this server's replicas and the others' have differed for some time."""
         return bool(self._comparison.different)
@@ -91,8 +95,8 @@ class FabricStore:
         config = self._server()
         if why := damage.why_held(config.store_dir):
             return f"the message service on {node} has a damaged store ({why}); it is replaced when both other servers are up and whole"
-        if damage.unrestored_accounts(config.folder):
-            return f"the message service on {node} had a damaged store, now in {damage.newest_aside(config.folder)}; {RESTORE}"
+        if lost := damage.lost_streams(config.store_dir):
+            return f"the message service on {node} had a damaged store, and lacks {', '.join(sorted(lost))}; {RESTORE}"
         names = ", ".join(one.name for one in self._comparison.different)
         return names and f"the replicas of {names} on {node} differ from those of the other servers"
 
@@ -101,7 +105,7 @@ class FabricStore:
         config = self._server()
         if config.clustered:
             await choose_whole_leaders(fabric, self._system, account)
-        elif account in damage.unrestored_accounts(config.folder) or await self._damage_in(config, "thorough"):
+        elif damage.lost_streams(config.store_dir, account) or await self._damage_in(config, "thorough"):
             self._thorough_s = -math.inf
             raise TryLater("the store is damaged, so it is not backed up", "see `xos status`")
 
@@ -181,7 +185,7 @@ async def _can_do_without(config: ServerConfig, system: SystemAccount) -> bool:
 
 def _set_aside(store: Path, why: str) -> Path:
     with damage.locked(store):
-        return damage.set_aside(store, [store], why)
+        return damage.set_aside(store, {store.name: store}, why)
 
 
 async def _run_survey(config: ServerConfig, mode: str) -> str:

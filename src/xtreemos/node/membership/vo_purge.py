@@ -31,6 +31,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.fabric.store import damage
 from xtreemos.foundation import portable, tools
 from xtreemos.foundation.filescope import is_personal
 from xtreemos.foundation.identity.accounts import Accounts
@@ -63,6 +64,8 @@ log = logging.getLogger(__name__)
 KILL_S: Final = 10.0
 ON_A_DISK: Final = ("columns", "marks", "audit.jsonl", "leaving", "locked")
 """What an object server keeps in its folder on a further disk, beside NAME_FILE. The owner may have other files there."""
+_OF_ACCOUNTS: Final = (f"*/{damage.LOST}", "*/jetstream", f"{damage.ASIDE}/*", f"{damage.ASIDE}/*/*/jetstream")
+"""The folders below `fabric` that have a subfolder for each account: in the stores, and in those that were set aside."""
 PATHS_AT_ONCE: Final = 500
 OUTPUT_S: Final = 30.0
 LOOK_S: Final = 0.5
@@ -211,7 +214,8 @@ def remove_deleted_accounts(paths: NodePaths, before_at: float) -> None:
     """
     for mark in paths.fabric.glob("jwt/*.jwt.deleted"):
         if mark.stat().st_ctime < before_at and not mark.with_suffix("").exists():
-            for stored in paths.fabric.glob(f"*/jetstream/{mark.name.partition('.')[0]}"):
+            account = mark.name.partition(".")[0]
+            for stored in [one for place in _OF_ACCOUNTS for one in paths.fabric.glob(f"{place}/{account}")]:
                 shutil.rmtree(stored)
             mark.unlink()
 

@@ -6,12 +6,14 @@ heads, and give the site's volumes back to a metadata server whose place was tak
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Final, Never
 
 from xtreemos.errors import TryLater
 from xtreemos.fabric import subjects
 from xtreemos.fabric.kv import ensure_bucket
+from xtreemos.fabric.store import damage
 from xtreemos.node.vo import backups
 from xtreemos.node.vo.head_files import HeadFiles
 from xtreemos.node.vo.runtime import VoRuntime
@@ -35,8 +37,12 @@ async def recover(runtime: VoRuntime, day: str | None) -> str:
     """Restore the streams that the site's fabric lacks, and return the day of the backup. Raises XosError."""
     assert runtime.entry.site is not None
     copies = runtime.entry.site.size
-    day = await backups.recover(runtime.fabric, HeadFiles(runtime.folder).backups, day, copies)
-    await ensure_bucket(runtime.fabric, subjects.PUBLIC_BUCKET, copies=copies)  # last: the heads begin to serve when it exists
+    files = HeadFiles(runtime.folder)
+    with contextlib.ExitStack() as stack:  # a head's server stores only the account of its site
+        marks = files.folder.glob(f"alone/{damage.LOST}/*")
+        lost = [name for mark in marks for name in stack.enter_context(damage.restoring(mark.parents[1], mark.name))]
+        day = await backups.recover(runtime.fabric, files.backups, day, copies, lost=lost)
+        await ensure_bucket(runtime.fabric, subjects.PUBLIC_BUCKET, copies=copies)  # last: the heads begin to serve when it exists
     return day
 
 

@@ -94,17 +94,18 @@ async def back_up_for_ever(fabric: Fabric, folder: Path, without: Collection[str
             log.warning("no backup in %s yet: %s", folder, error.line())
 
 
-async def recover(fabric: Fabric, folder: Path, day: str | None, copies: int | None = None) -> str:
-    """Bring back the streams that the fabric does not have, as they were on `day` (None: the last one); return the day.
-
-    Raises:
-        NotFound: there is no such backup on this node.
-    """
+def chosen(folder: Path, day: str | None) -> Path:
+    """Return the backup of `day` (None: the last one). NotFound: there is no such backup on this node."""
     names = _names(folder)
     if not names:
         raise NotFound(f"there is no backup in {folder}", "look on the other core nodes, or on the other heads of a site")
     if day is not None and day not in names:
         raise NotFound(f"this node has no backup of {day[:40]!r}", f"it has {', '.join(names)}")
-    chosen = day or names[-1]
-    await restore_grown([(fabric, folder / chosen)], copies=copies or copies_possible(fabric))
-    return chosen
+    return folder / (day or names[-1])
+
+
+async def recover(fabric: Fabric, folder: Path, day: str | None, copies: int | None = None, *, lost: Collection[str] = ()) -> str:
+    """Bring back the streams that the fabric does not have, or has `lost`, from the `chosen` backup; return its day."""
+    source = chosen(folder, day)
+    await restore_grown([(fabric, source)], copies=copies or copies_possible(fabric), lost=lost)
+    return source.name

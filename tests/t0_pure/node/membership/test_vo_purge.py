@@ -349,8 +349,9 @@ def test_only_the_streams_of_an_account_that_nats_has_deleted_are_removed(tmp_pa
     for name in ("AGONE.jwt.deleted", "ABACK.jwt.deleted", "ABACK.jwt"):
         put(paths.fabric / "jwt" / name)
     for account in ("AGONE", "ABACK", "AUNKNOWN"):
-        put(paths.fabric / "cluster/jetstream" / account / "streams/one")
+        for place in ("cluster/jetstream", "alone/lost", "damaged/then", "damaged/then/cluster/jetstream"):
+            put(paths.fabric / place / account / "streams/one")
     vo_purge.remove_deleted_accounts(paths, 0)
-    assert len(list(paths.fabric.rglob("AGONE*"))) == 2
+    assert len(list(paths.fabric.rglob("AGONE*"))) == 5
     vo_purge.remove_deleted_accounts(paths, float("inf"))
     assert {path.name for path in paths.fabric.rglob("A*")} == {"ABACK", "ABACK.jwt", "ABACK.jwt.deleted", "AUNKNOWN"}

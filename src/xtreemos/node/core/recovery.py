@@ -1,0 +1,42 @@
+"""`xos vo recover` on a core node: restores the streams that a VO has lost, and ends the logins of a restored registry."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+from xtreemos.errors import TryLater
+from xtreemos.fabric import grow, subjects
+from xtreemos.fabric.store import damage
+from xtreemos.fabric.stream import stream_names
+from xtreemos.node.vo import backups
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.cda.core.sessions import Sessions
+
+REGISTRY: Final = subjects.kv_stream(subjects.VO_BUCKET)
+WHO: Final = "root"
+
+
+async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None) -> dict[str, Any]:
+    """Restore from a backup in `folder` into the server of `store`. A repetition finishes an interrupted call. Raises XosError.
+
+    The answer's `not_in_backup` are the lost streams that are newer than the backup. They start empty.
+    """
+    source, account = backups.chosen(folder, day), runtime.issued.trust.document.nats_account
+    try:
+        if REGISTRY not in await stream_names(runtime.fabric):
+            damage.mark_lost(store, account, [REGISTRY])  # until the logins have ended
+        with damage.restoring(store, account) as lost:
+            await backups.recover(runtime.fabric, folder, source.name, lost=lost)
+            ended = await _end_logins(runtime) if REGISTRY in lost else 0
+    except OSError as error:
+        raise TryLater(f"the restore is unfinished: {error}", "check the disk, and repeat the command") from error
+    return {"day": source.name, "logins_ended": ended, "not_in_backup": sorted(set(lost) - set(grow.names_in(source)))}
+
+
+async def _end_logins(runtime: VoRuntime) -> int:
+    """The restored registry does not know which of its logins were revoked after the backup."""
+    desk = (await runtime.served_cda()).desk
+    ended = [await Sessions(desk).end_all(user, WHO) for user in await desk.registry.users.all_held()]
+    await desk.publish_account()
+    return sum(ended)
