@@ -212,12 +212,12 @@ def test_a_lost_stream_is_not_created_empty_and_its_restore_leaves_the_registry_
             await stream.ensure_stream(fabric, shard)
             await stream.append(fabric, "shard", b"record")
             await backups.back_up(fabric, tmp_path / "backups", "2026-02-01")
-            await filled.write()
+            await filled.bucket.put("later", b"v")
             await filled.server.restart()
             await filled.server.stop()
             shutil.rmtree(stores.stream_folder(filled.store, "LOG1"))
             await filled.server.start()
-            with pytest.raises(NotFound), damage.restoring(filled.store, account):
+            with pytest.raises(NotFound), damage.restoring(filled.store.parent, account):
                 await backups.recover(fabric, tmp_path / "backups", "2026-02-02")
             for _ in range(2):
                 with pytest.raises(ApiError, match="creating store"):
@@ -225,13 +225,13 @@ def test_a_lost_stream_is_not_created_empty_and_its_restore_leaves_the_registry_
                 await filled.server.restart()
             health = await filled.system.health(1)
             assert disk.judge("n1", filled.server.config.name, "", diskroom.look(filled.store), health, 1).users == ""
-            with damage.restoring(filled.store, account) as lost:
+            with damage.restoring(filled.store.parent, account) as lost:
                 if is_created_first:
                     await stream.ensure_stream(fabric, shard)
                 await backups.recover(fabric, tmp_path / "backups", None, lost=lost)
             await filled.server.restart()
             assert (await stream.read_last(fabric, "LOG1", "shard")).data == b"record"
-            await filled.check_reads()
+            assert await filled.bucket.get("later")
             assert watching.troubles(filled.store.parent) == {"store-replaced"}
 
     asyncio.run(claim())

@@ -158,7 +158,7 @@ def test_a_lone_server_sets_aside_only_the_streams_that_depend_on_the_damaged_on
     streams[name].path(1).unlink()
     assert gate.admit(store)
     assert other.is_dir()
-    assert damage.lost_streams(store, "A") == lost == {one for one in ALL if not streams[one].folder.is_dir()}
+    assert damage.lost_streams(tmp_path, "A") == lost == {one for one in ALL if not streams[one].folder.is_dir()}
     assert {path.name for path in damage.newest_aside(tmp_path).glob("A/streams/*")} == lost
 
 
@@ -169,7 +169,7 @@ def test_a_vanished_stream_is_lost_unless_it_may_have_been_deleted(tmp_path, gon
     for name in gone:
         shutil.rmtree(streams[name].folder)
     assert gate.admit(store)
-    assert damage.lost_streams(store) == lost
+    assert damage.lost_streams(tmp_path) == lost
 
 
 def compared(*looks):

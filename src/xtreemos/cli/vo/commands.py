@@ -342,7 +342,7 @@ def recover(
     day: Annotated[str | None, typer.Option(metavar="YYYY-MM-DD", help="Which backup of this node; the last one by default.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Restore a VO's lost state in the fabric from a backup (root of a core node or a head). Existing state is not changed."""
+    """Restore a VO's lost state in the fabric from a backup (root of a core node or a head). Intact state is not changed."""
     context.guarded(context.need_root)
     answer = context.run(context.admin_call("vo.recover", {"vo": name, "day": day}, timeout_s=None))
     then = f"; site {answer['site']} serves once a head has copied the registry from a core node" if "site" in answer else ""

@@ -20,6 +20,7 @@ from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
 ASIDE: Final = "damaged"
 NOTE: Final = "found.txt"
 LOST: Final = "lost"
+LONE_STORE: Final = "alone"
 
 
 @contextlib.contextmanager
@@ -65,9 +66,17 @@ def newest_aside(folder: Path) -> Path | None:
     return max((note.parent for note in (folder / ASIDE).glob(f"*/{NOTE}")), default=None)
 
 
-def lost_streams(store: Path, account: str = "*") -> set[str]:
-    """Return the names of the streams that await their restore, by default of all accounts."""
-    return {mark.name for mark in store.glob(f"{LOST}/{account}/[!.]*")}
+def lost_streams(folder: Path, account: str = "*") -> set[str]:
+    """Return the names of the streams that await their restore in a server's folder, by default of all accounts."""
+    return {mark.name for mark in _marks(folder, account)}
+
+
+def _marks(folder: Path, account: str) -> list[Path]:
+    return list(folder.glob(f"*/{LOST}/{account}/[!.]*"))  # of all stores, since the grid may have grown
+
+
+def _place_of(mark: Path) -> Path:
+    return mark.parents[2] / "jetstream" / mark.parent.name / "streams" / mark.name
 
 
 def mark_lost(store: Path, account: str, names: Iterable[str]) -> None:
@@ -79,26 +88,24 @@ def mark_lost(store: Path, account: str, names: Iterable[str]) -> None:
         sync_path(store)
 
 
-def reserve_lost(store: Path) -> None:
-    """Keep the server from creating the streams that await their restore. Raises OSError."""
-    for mark in store.glob(f"{LOST}/*/[!.]*"):
-        place = store / "jetstream" / mark.parent.name / "streams" / mark.name
-        if not place.exists():
+def reserve_lost(folder: Path, account: str = "*") -> None:
+    """Keep a lone server from creating the streams that await their restore. Raises OSError."""
+    for mark in _marks(folder, account):
+        if mark.parents[2].name == LONE_STORE and not (place := _place_of(mark)).exists():
             place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             place.touch()
 
 
 @contextlib.contextmanager
-def restoring(store: Path, account: str) -> Iterator[Collection[str]]:
-    """Let the server create an account's lost streams, and give their names. The marks go only if the block succeeds. Raises OSError."""
-    names = lost_streams(store, account)
+def restoring(folder: Path, account: str = "*") -> Iterator[Collection[str]]:
+    """Let the server create the lost streams, and give their names. The marks go only if the block succeeds. Raises OSError."""
+    marks = _marks(folder, account)
     try:
-        for place in filter(Path.is_file, (store / "jetstream" / account / "streams" / name for name in names)):
+        for place in filter(Path.is_file, map(_place_of, marks)):
             place.unlink()
-        yield names
-        for name in names:
-            (store / LOST / account / name).unlink(missing_ok=True)
-            sync_path(store / LOST / account)
+        yield {mark.name for mark in marks}
+        for mark in marks:
+            mark.unlink(missing_ok=True)
+            sync_path(mark.parent)
     finally:
-        if not any(store.glob("jetstream/*/_js_")):  # one member of a cluster cannot refuse a stream
-            reserve_lost(store)
+        reserve_lost(folder, account)

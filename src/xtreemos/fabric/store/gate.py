@@ -23,7 +23,6 @@ from typing import Final
 from xtreemos.fabric.store import damage, ledger, rules
 from xtreemos.fabric.store.survey import Finding, survey
 
-LONE_STORE: Final = "alone"
 HELD_LOOK_S: Final = 0.5
 NAMED_MAX: Final = 3
 
@@ -73,12 +72,11 @@ def admit(store: Path) -> bool:
             return False
         while found := _check(store, is_thorough=True):
             _say(f"the store {store} is damaged: {describe(found)}")
-            if store.name != LONE_STORE:
+            if store.name != damage.LONE_STORE:
                 damage.hold(store, describe(found))
                 return False
             _say(f"the damaged streams are set aside in {_set_streams_aside(store, found)}")
-        if store.name == LONE_STORE:
-            damage.reserve_lost(store)
+        damage.reserve_lost(store.parent)
         return True
 
 
@@ -92,7 +90,7 @@ def _set_streams_aside(store: Path, found: Sequence[Finding]) -> Path:
         lost |= {f"{one.account}/streams/{name}" for name in names}
     parts = {name: root / name for name in (*sorted(lost - damaged), *sorted(damaged)) if (root / name).is_dir()}
     folder = damage.set_aside(store, parts, describe(found))
-    damage.reserve_lost(store)
+    damage.reserve_lost(store.parent)
     return folder
 
 

@@ -26,7 +26,7 @@ async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None
     try:
         if REGISTRY not in await stream_names(runtime.fabric):
             damage.mark_lost(store, account, [REGISTRY])  # until the logins have ended
-        with damage.restoring(store, account) as lost:
+        with damage.restoring(store.parent, account) as lost:
             await backups.recover(runtime.fabric, folder, source.name, lost=lost)
             ended = await _end_logins(runtime) if REGISTRY in lost else 0
     except OSError as error:

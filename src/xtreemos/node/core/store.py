@@ -41,7 +41,7 @@ def troubles(folder: Path) -> set[str]:
     """Return the words of `health.troubles` for a server's folder."""
     if any(damage.why_held(store) for store in folder.glob("cluster*/")):
         return {"store-held"}
-    if any(damage.lost_streams(store) for store in folder.glob("*/")):
+    if damage.lost_streams(folder):
         return {"store-lost"}
     return {"store-replaced"} if damage.newest_aside(folder) else set()
 
@@ -95,7 +95,7 @@ class FabricStore:
         config = self._server()
         if why := damage.why_held(config.store_dir):
             return f"the message service on {node} has a damaged store ({why}); it is replaced when both other servers are up and whole"
-        if lost := damage.lost_streams(config.store_dir):
+        if lost := damage.lost_streams(config.folder):
             return f"the message service on {node} had a damaged store, and lacks {', '.join(sorted(lost))}; {RESTORE}"
         names = ", ".join(one.name for one in self._comparison.different)
         return names and f"the replicas of {names} on {node} differ from those of the other servers"
@@ -105,7 +105,7 @@ class FabricStore:
         config = self._server()
         if config.clustered:
             await choose_whole_leaders(fabric, self._system, account)
-        elif damage.lost_streams(config.store_dir, account) or await self._damage_in(config, "thorough"):
+        elif damage.lost_streams(config.folder, account) or await self._damage_in(config, "thorough"):
             self._thorough_s = -math.inf
             raise TryLater("the store is damaged, so it is not backed up", "see `xos status`")
 

@@ -79,7 +79,7 @@ TROUBLES: Final = {
     ),
     "store-lost": Trouble(
         "fail",
-        "the only store of a VO's members or jobs was damaged, and is set aside",
+        "the only store of a VO's members, jobs or messages was damaged, and is set aside",
         "run `xos vo recover VO` there; if a core node has lost its backups too: `xos core restore --from REPOSITORY --replace`",
         "stores",
     ),

@@ -6,7 +6,6 @@ heads, and give the site's volumes back to a metadata server whose place was tak
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 from typing import Final, Never
 
@@ -38,9 +37,7 @@ async def recover(runtime: VoRuntime, day: str | None) -> str:
     assert runtime.entry.site is not None
     copies = runtime.entry.site.size
     files = HeadFiles(runtime.folder)
-    with contextlib.ExitStack() as stack:  # a head's server stores only the account of its site
-        marks = files.folder.glob(f"alone/{damage.LOST}/*")
-        lost = [name for mark in marks for name in stack.enter_context(damage.restoring(mark.parents[1], mark.name))]
+    with damage.restoring(files.folder) as lost:  # a head's server stores only the account of its site
         day = await backups.recover(runtime.fabric, files.backups, day, copies, lost=lost)
         await ensure_bucket(runtime.fabric, subjects.PUBLIC_BUCKET, copies=copies)  # last: the heads begin to serve when it exists
     return day
