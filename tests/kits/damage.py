@@ -26,15 +26,18 @@ class Fate(NamedTuple):
 
 RESTORED = Fate("stores", "restored from its spare copy; an older copy counts as intended")
 OPTIONAL = Fate("stores", "restored from its spare copy; a deletion or an older copy counts as intended")
+LIMITING = Fate("stores", "restored from its spare copy, unless it was written since")
+GRANTING = Fate("stores", "restored from its spare copy, unless it was written since or deleted")
 REWRITTEN = Fate("stores", "written anew, or not needed")
 UNCHECKED = Fate("stores", "the node starts, but the damage is not noticed")
 OF_NATS = Fate("", "the tests of the fabric's stores damage it")
 _KINDS = {
     RESTORED: """grid.json node/node.json node/reservations.json node/*.secret node/vo/*/*.secret node/owner.key node/fabric/*.pem
-        node/fs/*/mrc/signing.key node/fs/*/standby/*/signing.key node/fs/*/osd/osd-disk.json node/vo/*/attributes.json
-        node/lending.json node/policy.cedar node/tags node/balance node/cluster-owners""",
-    OPTIONAL: """node/grow.json node/fs/*/mrc/group.json node/fs/*/standby/*/group.json node/cluster.json node/folders.json
-        node/vo/*/head-consent.json node/vo/*/site/head.secret node/moved.json""",
+        node/fs/*/mrc/signing.key node/fs/*/standby/*/signing.key node/fs/*/osd/osd-disk.json node/vo/*/attributes.json""",
+    LIMITING: "node/lending.json node/policy.cedar",
+    GRANTING: "node/tags node/balance node/cluster-owners node/folders.json node/vo/*/head-consent.json",
+    OPTIONAL: """node/grow.json node/fs/*/mrc/group.json node/fs/*/standby/*/group.json node/cluster.json
+        node/vo/*/site/head.secret node/moved.json""",
     Fate("stores", "rebuilt from its spare copy"): "node/accounts.sqlite*",
     Fate("stores", "begun anew if it is unreadable"): "node/jobs.sqlite* node/usage.sqlite*",
     Fate("stores", "copied from another core node; a changed value in a sound page is not noticed"): "node/fs/*/mrc/db/*",
@@ -93,7 +96,10 @@ def damage(path: Path, how: str, older: Path | None = None) -> bool:
     elif not data:
         return False
     elif how == "truncate":
+        status = path.stat()
         os.truncate(path, len(data) // 2)
+        if any(path.match(pattern) for pattern, fate in KINDS.items() if fate in (LIMITING, GRANTING)):  # or else it is an edit
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
     else:
         flip(path, _root_page_of_lmdb(path.read_bytes()) if path.name == "data.mdb" else len(data) // 2)
     return True

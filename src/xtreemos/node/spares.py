@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 SUFFIX: Final = ".spare"
 SIGNING_KEY_BYTES: Final = 32
-Fault = Literal["had changed on the disk", "was missing", "was truncated", "was unreadable"]
+Fault = Literal["had changed on the disk", "was missing", "was truncated", "was unreadable", "was deleted"]
 
 
 class Moment(enum.IntEnum):
@@ -51,19 +51,24 @@ class Kind(NamedTuple):
     """How the files of one kind change when nothing is wrong."""
 
     lost_from: Moment | None
-    """From this moment on, a missing or truncated file counts as damaged. None: the node itself deletes such files."""
+    """From this moment on, a missing or truncated file counts as damaged. None: a deletion holds."""
     is_edited: bool = False
     """A person may edit the file, so a mistake in it is theirs to correct."""
     is_key: bool = False
     """No new version differs from the last one in a single bit."""
+    is_permission: bool = False
+    """The file says who may do what. Once it has been written, its spare may grant more, and never replaces it."""
 
 
 KEY: Final = Kind(Moment.RUNNING, is_key=True)
 RECORD: Final = Kind(Moment.RESTART)
 OPTIONAL_RECORD: Final = Kind(None)
 SETTINGS: Final = Kind(Moment.RESTART, is_edited=True)
-RULES: Final = Kind(Moment.COLD_START, is_edited=True)
-"""The owner lifts rules by deleting them."""
+LIMITS: Final = Kind(Moment.COLD_START, is_edited=True, is_permission=True)
+"""Without the file the node admits more, so a deletion that no daemon has seen is undone."""
+GRANTS: Final = Kind(None, is_edited=True, is_permission=True)
+"""The file may admit more, so every deletion holds. The owner is told of one that no daemon has seen."""
+CONSENT: Final = Kind(None, is_permission=True)
 
 
 def _json(path: Path) -> object:
@@ -92,9 +97,10 @@ FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     **{f"{server}/signing.key": (KEY, _signing_key) for server in _SERVERS},
     **{f"{server}/group.json": (OPTIONAL_RECORD, _json) for server in _SERVERS},
     **dict.fromkeys(("reservations.json", "vo/*/attributes.json"), (RECORD, _json)),
-    **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "folders.json"), (OPTIONAL_RECORD, _json)),
-    **dict.fromkeys(("vo/*/head-consent.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
-    **dict.fromkeys(("policy.cedar", "lending.json", "tags", "balance", "cluster-owners"), (RULES, _words)),
+    **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
+    "vo/*/head-consent.json": (CONSENT, _json),
+    **dict.fromkeys(("policy.cedar", "lending.json"), (LIMITS, _words)),
+    **dict.fromkeys(("tags", "balance", "cluster-owners", "folders.json"), (GRANTS, _words)),
 }
 """The files by their pattern below `node`, each with a reader that raises for damage. `grid.json` is one folder higher than its spare."""
 
@@ -116,12 +122,16 @@ class _Spare(msgspec.Struct, frozen=True):
 def judge(kind: Kind, held: Version | None, spare: Version, moment: Moment, *, is_readable: bool) -> Fault | None:
     """Return what is wrong with a file that is missing or differs from its spare; None if the change may be intended. Pure."""
     counts_loss = kind.lost_from is not None and moment >= kind.lost_from
+    if held is None and kind == GRANTS and moment == Moment.COLD_START:
+        return "was deleted"
     if held is None:
         return "was missing" if counts_loss else None
-    if len(held.data) == len(spare.data):
-        is_unwritten = (held.inode, held.mtime_ns) == (spare.inode, spare.mtime_ns)
-        if is_unwritten or (kind.is_key and (int.from_bytes(held.data) ^ int.from_bytes(spare.data)).bit_count() == 1):
-            return "had changed on the disk"
+    is_unwritten = (held.inode, held.mtime_ns) == (spare.inode, spare.mtime_ns)
+    if kind.is_permission:
+        return "had changed on the disk" if is_unwritten else None
+    is_flipped = kind.is_key and (int.from_bytes(held.data) ^ int.from_bytes(spare.data)).bit_count() == 1
+    if len(held.data) == len(spare.data) and (is_unwritten or is_flipped):
+        return "had changed on the disk"
     rest = held.data.rstrip(b"\0")  # a file system may leave zeros in place of lost blocks
     if spare.data.startswith(rest) and spare.data[len(rest) :].strip() and counts_loss:
         return "was truncated"
@@ -134,17 +144,34 @@ def spare_of(path: Path) -> Path:
 
 
 def examine(paths: NodePaths, moment: Moment) -> list[str]:
-    """Restore the damaged files, and bring the spares of the others up to date. Returns a line for each restored file."""
+    """Restore the damaged files, and bring the spares of the others up to date. Returns a line for each finding."""
     lines = []
     for path, spare, kind, reader in _listed(paths):
         try:
             if fault := _examine(path, spare, kind, reader, moment):
-                kept = f"; the damaged version is {path.name}.damaged" if kind.is_edited and fault != "was missing" else ""
-                advice = "; to lift rules, delete or shorten their file while the node is up" if kind == RULES else ""
-                lines.append(f"{path} {fault}, and was restored from its spare copy{kept}{advice}")
+                lines.append(_describe(path, kind, fault))
         except OSError as error:  # a node starts on a full disk, too
             log.log(logging.DEBUG if moment == Moment.RUNNING else logging.WARNING, "%s has no current spare copy: %s", path, error)
     return lines
+
+
+def _describe(path: Path, kind: Kind, fault: Fault) -> str:
+    if fault == "was deleted":
+        return f"{path} was deleted or lost while the node was down, and is not restored; its last version is {path.name}.damaged"
+    line = f"{path} {fault}, and was restored from its spare copy"
+    if fault != "was missing":
+        return f"{line}; the damaged version is {path.name}.damaged" if kind.is_edited else line
+    return (
+        f"{line}, because it limits the use of this node; to lift the limits, delete it while the node is up"
+        if kind == LIMITS
+        else line
+    )
+
+
+def last_sound(path: Path) -> bytes | None:
+    """Return the contents of a file's spare; None if it has no sound one."""
+    spare = _read_spare(spare_of(path))
+    return spare.data if spare else None
 
 
 def _listed(paths: NodePaths) -> Iterator[tuple[Path, Path, Kind, Callable[[Path], object]]]:
@@ -167,7 +194,9 @@ def _examine(path: Path, spare_path: Path, kind: Kind, reader: Callable[[Path], 
     fault = None
     if spare is not None and (held is None or held.data != spare.data):
         fault = judge(kind, held, spare, moment, is_readable=is_readable)
-    if spare is not None and fault:
+    if spare is not None and fault == "was deleted":
+        write_atomically(path.with_name(f"{path.name}.damaged"), spare.data)
+    elif spare is not None and fault:
         if held is not None and kind.is_edited:
             write_atomically(path.with_name(f"{path.name}.damaged"), held.data)
         write_atomically(path, spare.data, spare.mode)
@@ -185,8 +214,8 @@ def _checksum(version: Version) -> int:
 
 def _read(path: Path) -> Version | None:
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        data, status = file.read(), os.fstat(file.fileno())
-        return Version(data, status.st_ino, status.st_mtime_ns, stat.S_IMODE(status.st_mode))
+        status = os.fstat(file.fileno())  # first: old contents with the time of an edit would make that edit look like damage
+        return Version(file.read(), status.st_ino, status.st_mtime_ns, stat.S_IMODE(status.st_mode))
     return None
 
 

@@ -11,7 +11,7 @@ from fnmatch import fnmatch
 
 import pytest
 
-from kits.damage import DAMAGES, IS_SHORT, KINDS, OPTIONAL, RESTORED, damage, flip, listed_for_nodes
+from kits.damage import DAMAGES, GRANTING, IS_SHORT, KINDS, LIMITING, OPTIONAL, RESTORED, damage, flip, listed_for_nodes
 from xtreemos.errors import UsageError
 from xtreemos.foundation.identity.accounts import AccountMapping, Accounts
 from xtreemos.foundation.paths import NodePaths
@@ -59,7 +59,9 @@ def test_the_table_of_damages_has_each_kind_of_file_of_a_node():
 def test_the_table_promises_a_spare_for_the_files_that_have_one():
     spared = [f"node/{pattern}".replace("*", "x").replace("node/grid.json", "grid.json") for pattern in spares.FILES]
     assert not [
-        kind for kind, fate in KINDS.items() if fate in (RESTORED, OPTIONAL) and not any(fnmatch(one, kind) for one in spared)
+        kind
+        for kind, fate in KINDS.items()
+        if fate in (RESTORED, OPTIONAL, LIMITING, GRANTING) and not any(fnmatch(one, kind) for one in spared)
     ]
 
 
@@ -72,10 +74,11 @@ def test_each_small_file_is_restored_at_the_next_start(paths, how):
         if how != "delete" or kind.lost_from is not None
     }
     assert all([damage(path, how) for path in files])  # noqa: C419  # each is damaged
-    assert len(repairs.repair_files(paths, Moment.COLD_START)) == len(before)
+    findings = len(before) + (list(files.values()).count(spares.GRANTS) if how == "delete" else 0)
+    assert len(repairs.repair_files(paths, Moment.COLD_START)) == findings
     assert {path: (path.read_bytes(), path.stat().st_mode) for path in files if path.exists()} == before
     assert repairs.repair_files(paths, Moment.COLD_START) == []
-    assert len(repairs.notes_of(paths).read_text().splitlines()) == len(before)
+    assert len(repairs.notes_of(paths).read_text().splitlines()) == findings
 
 
 def test_a_flipped_bit_in_a_key_is_found_although_a_program_wrote_it(paths):
@@ -96,14 +99,25 @@ def test_a_new_key_is_followed_and_the_old_one_is_nowhere(paths):
     assert key.read_bytes() == new
 
 
-@pytest.mark.parametrize("text", [None, RULES.splitlines(keepends=True)[0], b""], ids=["deleted", "shortened", "emptied"])
+@pytest.mark.parametrize("text", [RULES.splitlines(keepends=True)[0], RULES[:20], b""], ids=["shortened", "mistaken", "emptied"])
+@pytest.mark.parametrize("name", ["policy.cedar", "lending.json", "cluster-owners", "tags", "balance", "folders.json"])
+def test_an_edit_of_the_owners_files_holds_although_the_node_was_down(paths, name, text):
+    (path := paths.private / name).write_bytes(RULES)
+    os.utime(path, (1, 1))
+    repairs.repair_files(paths, Moment.RUNNING)
+    path.write_bytes(text)
+    assert repairs.repair_files(paths, Moment.COLD_START) == []
+    assert path.read_bytes() == text
+
+
+@pytest.mark.parametrize(("name", "limits"), [("policy.cedar", True), ("cluster-owners", False), ("tags", False)])
 @pytest.mark.parametrize("moment", Moment)
-def test_rules_are_lifted_only_while_the_node_is_up(paths, text, moment):
-    policy = paths.private / "policy.cedar"
-    policy.unlink() if text is None else policy.write_bytes(text)
-    repairs.repair_files(paths, moment)
-    repairs.repair_files(paths, Moment.COLD_START)
-    assert (policy.read_bytes() if policy.exists() else None) == (RULES if moment == Moment.COLD_START else text)
+def test_a_deletion_that_no_daemon_has_seen_is_reported_and_admits_nobody(paths, name, limits, moment):
+    (paths.private / name).unlink()
+    is_unseen = moment == Moment.COLD_START
+    assert len(repairs.repair_files(paths, moment)) == repairs.notes_of(paths).exists() == is_unseen
+    assert repairs.repair_files(paths, Moment.COLD_START) == []
+    assert (paths.private / name).exists() == (limits and is_unseen)
 
 
 def test_the_owners_edits_stay_even_with_a_mistake(paths):

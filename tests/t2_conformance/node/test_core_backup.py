@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import os
 import shutil
 import sqlite3
+import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from xtreemos.errors import TryLater, UsageError
+from xtreemos.foundation.identity.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node import start
-from xtreemos.node.backup import core_catalog, core_copy, core_record, core_saving
+from xtreemos.foundation.util.formats import NewerFormat
+from xtreemos.node import repairs, spares, start
+from xtreemos.node.backup import core_catalog, core_copy, core_record, core_saving, schedule
 from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.restic import Restic
-from xtreemos.node.config import NodeConfig
+from xtreemos.node.config import NodeConfig, load_node, save_node
 from xtreemos.node.restore import installation, preparation
+from xtreemos.node.vo import archive
+from xtreemos.vo.pki import authority_keys as keys
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.store.database import open_store
 from xtreemos.xtreemfs.osd.disks import Disks
@@ -156,3 +163,118 @@ def test_further_disks_do_not_wait_for_the_object_store_of_a_wiped_node(paths, t
     assert missing() == 1
     installation.give_up_lost_store(paths, NodeConfig(name="n1", address="", vos=["demo"], disks=[os.fspath(tmp_path / "disk")]))
     assert missing() == 0
+
+
+def change(paths, **settings):
+    save_node(paths, msgspec.structs.replace(load_node(paths), **settings))
+
+
+@pytest.fixture
+def founding(paths):
+    """The keys of a VO. It is not in the node's settings, because its streams would need a running node."""
+    made = keys.found_vo("demo", int(time.time()), fabric_ca="")
+    keys.save(paths.private / "vo/demo", made.secrets)
+    keys.save(paths.private / "vo/demo", made.root)
+    return made
+
+
+def happen(event, paths, founding):
+    folder, now = paths.private / "vo/demo", int(time.time())
+    if event == "dissolved":
+        archive.note_dissolved(paths, keys.sign_dissolution(keys.IssuingKeys(founding.secrets).trust, founding.root, now))
+    elif event == "root key removed":
+        (folder / "root.secret").unlink()
+    else:
+        keys.save(
+            folder, (keys.rotate_issuing if event == "replaced" else keys.prolong_issuing)(founding.secrets, founding.root, now)
+        )
+
+
+@pytest.mark.parametrize("event", ["replaced", "dissolved", "renewed"])
+def test_a_restore_revives_neither_replaced_keys_nor_a_dissolved_vo(paths, repository, founding, event):
+    restic, backup = backed_up(paths, repository)
+    happen(event, paths, founding)
+    with contextlib.nullcontext() if event == "renewed" else pytest.raises(UsageError, match=f"{event} after this backup"):
+        installation.restore(paths, restic, backup)
+    if event != "renewed":
+        installation.restore(paths, *backed_up(paths, repository))
+
+
+@pytest.mark.parametrize("event", ["replaced", "dissolved", "root key removed", "renewed"])
+def test_a_change_of_authority_makes_a_backup_due(paths, founding, event):
+    change(paths, vos=["demo"])
+    before = core_record.authority(paths, load_node(paths))
+    happen(event, paths, founding)
+    assert (core_record.authority(paths, load_node(paths)) == before) == (event == "renewed")
+
+
+def follow(paths, repository):
+    assert asyncio.run(schedule.run_in_process(paths, "demo", schedule.Plan("", repository), None)) == ""
+
+
+def test_the_schedule_stores_a_changed_node_once_and_the_list_tells_where_the_root_key_is(paths, repository, founding):
+    restic, _backup = backed_up(paths, repository)
+    follow(paths, repository)
+    happen("root key removed", paths, founding)
+    happen("dissolved", paths, founding)
+    follow(paths, repository)
+    follow(paths, repository)
+    assert [row.has_root_key for row in core_catalog.backups_in(restic.snapshots())] == [True, False]
+
+
+def test_a_backup_from_before_the_growth_is_refused_on_a_wiped_machine(paths, repository, tmp_path):
+    restic, backup = backed_up(paths, repository)
+    change(paths, routes=["a:1", "b:1", "c:1"])
+    follow(paths, repository)
+    follow(paths, repository)
+    assert (len(restic.snapshots()), core_catalog.backups_in(restic.snapshots())) == (2, [backup])
+    (wiped := tmp_path / "wiped").mkdir()
+    for step in (installation.try_out, installation.restore):
+        with pytest.raises(UsageError, match="one of three"):
+            step(NodePaths(wiped), restic, backup)
+
+
+def test_damaged_or_newer_settings_skip_no_check(paths, repository):
+    restic, backup = backed_up(paths, repository)
+    change(paths, vos=["demo"], routes=["a:1", "b:1", "c:1"])
+    repairs.repair_files(paths, spares.Moment.RUNNING)
+    (settings := paths.private / "node.json").write_text("damaged")
+    with pytest.raises(UsageError, match="has become one of three"):
+        installation.restore(paths, restic, backup)
+    spares.spare_of(settings).unlink()
+    (paths.private / "vo/demo").mkdir(parents=True)
+    (paths.private / "vo/demo/node.secret").touch()
+    with pytest.raises(UsageError, match="may be another node"):
+        installation.restore(paths, restic, backup)
+    settings.write_text('{"format": 999}')
+    with pytest.raises(NewerFormat):
+        installation.restore(paths, restic, backup)
+
+
+@pytest.mark.log_warnings("spare copy")
+@pytest.mark.parametrize("state", ["sound", "emptied", "emptied without a spare", "begun anew"])
+def test_no_uid_is_given_again_and_no_spare_or_ledger_undoes_the_restore(paths, repository, state):
+    table, tags = paths.private / "accounts.sqlite", paths.private / "tags"
+
+    def uids(*users):
+        with contextlib.closing(Accounts(table)) as accounts:
+            accounts.enter_all(users, "demo")
+            return [one.user for one in accounts.all()]
+
+    uids("alice")
+    restic, backup = backed_up(paths, repository)
+    uids("bob")
+    tags.write_text("later")
+    (paths.fabric / "alone.ledger").touch()
+    repairs.repair_files(paths, spares.Moment.RUNNING)
+    if state != "sound":
+        table.write_bytes(b"")
+    if state in ("emptied without a spare", "begun anew"):
+        spares.spare_of(table).unlink()
+    if state == "begun anew":
+        uids("carol")
+    installation.restore(paths, restic, backup)
+    repairs.repair_files(paths, spares.Moment.COLD_START)
+    repairs.repair_databases(paths)
+    assert uids() == (["alice", "bob"] if state in ("sound", "emptied") else ["alice"])
+    assert not [path for path in (tags, repairs.notes_of(paths), *paths.fabric.glob("*.ledger")) if path.exists()]

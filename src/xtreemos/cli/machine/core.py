@@ -43,6 +43,9 @@ def backups(source: Source, secrets: Secrets = SECRETS, as_json: Json = False) -
         lines = [(row.id, row.node, row.vo, _time(row.at), row.release, _time(row.founded_at)) for row in rows]
         table = text.table(("backup", "node", "vo", "state of", "release", "founded"), lines)
         text.show(msgspec.to_builtins(rows), as_json, table if rows else "the repository has no backup of a core node")
+        if holders := [row.id for row in rows if row.has_root_key]:
+            text.note(f"these backups contain a VO's root key: {' '.join(holders)}")
+            text.note("when that key is stored offline and a newer backup lacks it, remove them with `restic forget --prune ID...`")
 
     context.guarded(work)
 
@@ -109,6 +112,8 @@ def _start(paths: NodePaths, journal: Journal, address: str | None) -> None:
         if one.has_root_key:
             text.note(f"the root key of VO {one.vo} is on this machine again: {paths.private / 'vo' / one.vo / 'root.secret'}")
     text.note("everybody must log in again; repeat all suspensions, removals and revocations of tokens since the backup")
+    text.note("also repeat any later `xos vo renew --new-keys` or `xos vo dissolve`: the backup's keys and VOs are valid again")
+    text.note("the owner's rules and shared folders of this node are those of the backup, too")
     node.settle_address(paths, address)
     status = start.up(paths)
     print(f"node {status['node']} is up ({status['address']})")

@@ -31,6 +31,9 @@ def main() -> int:
             core_saving.back_up(paths, order.vo, plan.repository, plan.limit_s)
     except XosError as error:
         errors.append(f"the core node: {error.line()}")
+    if order.since is None:
+        sys.stdout.write("; ".join(errors))
+        return int(bool(errors))
     try:
         restic = Restic(plan.repository, paths.restic_cache)
         with access.opened(paths, order.vo) as mount:

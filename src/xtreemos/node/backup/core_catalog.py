@@ -17,6 +17,8 @@ from xtreemos.node.backup.restic import Snapshot
 TOP: Final = "core"
 """The top folder within the snapshot. It corresponds to /var/lib/xtreemos."""
 MANIFEST: Final = "core.json"
+ROOT_KEY: Final = "root-key"
+"""The tag of a backup that contains a VO's root key."""
 RECENT_S: Final = 7 * 86_400
 """No backup is removed until another one is so much newer. The newest backup of a day may be that of a node that was restored
 from the wrong one."""
@@ -43,11 +45,29 @@ class CoreBackup(msgspec.Struct, frozen=True, kw_only=True):
     """When the node was made, which tells it from another node of the same name."""
     release: str
     at: int
+    has_root_key: bool = False
 
 
 def tags(node: str, founded_at: float, release: str, at: int) -> list[str]:
     """Return the tags of the snapshot."""
     return [f"core={node}", f"founded={int(founded_at)}", f"release={release}", f"at={at}"]
+
+
+def growth_tags(node: str, founded_at: float, at: int) -> list[str]:
+    """Return the tags of the snapshot which says that a node has become one of three core nodes."""
+    return [f"grown={node}", f"founded={int(founded_at)}", f"at={at}"]
+
+
+def refuse_outgrown(snapshots: Sequence[Snapshot], backup: CoreBackup) -> None:
+    """Raise UsageError if the grid has grown since a backup: the restored node would be a second authority with valid keys."""
+    for row in snapshots:
+        own = catalog.tags_of(row)
+        is_of_node = (own.get("grown"), own.get("founded")) == (backup.node, str(backup.founded_at))
+        if is_of_node and own.get("at", "").isdecimal() and int(own["at"]) >= backup.at:
+            raise UsageError(
+                f"node {backup.node} has become one of three core nodes since backup {backup.id}",
+                f"replace it with `xos join --core`; only if all three are lost, run `restic forget {row.id[: catalog.ID_LETTERS]}` first",
+            )
 
 
 def backups_in(snapshots: Sequence[Snapshot]) -> list[CoreBackup]:
@@ -60,6 +80,7 @@ def backups_in(snapshots: Sequence[Snapshot]) -> list[CoreBackup]:
             founded_at=int(own["founded"]),
             release=own.get("release", ""),
             at=int(own["at"]),
+            has_root_key=ROOT_KEY in own,
         )
         for row in sorted(snapshots, key=lambda row: row.time)
         if (own := catalog.tags_of(row)).get("core") and own.get("founded", "").isdecimal() and own.get("at", "").isdecimal()

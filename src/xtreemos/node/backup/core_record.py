@@ -17,11 +17,14 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.backup.repository import PASSWORD, Repository
-from xtreemos.node.config import NodeConfig
+from xtreemos.node.config import NodeConfig, carries
+from xtreemos.node.vo.archive import LAST_DOCUMENT
+from xtreemos.vo.pki.authority_keys import has_root, load_vo
 
 log = logging.getLogger(__name__)
 
 FILE: Final = "core-backup.json"
+GROWN: Final = "grown"
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -31,6 +34,8 @@ class Record(msgspec.Struct, frozen=True):
     """When the newest backup began, in seconds since 1970; 0 if there is none."""
     allowed: dict[str, str] = {}
     """The `fingerprint` of each repository that root has named, by its location."""
+    stored: dict[str, str] = {}
+    """The `authority` that each repository was last told of, by its location."""
 
 
 def is_only_core(config: NodeConfig) -> bool:
@@ -41,6 +46,24 @@ def is_only_core(config: NodeConfig) -> bool:
 def fingerprint(repository: Repository) -> str:
     """Return a digest that changes with the location and the password."""
     return hashlib.sha256(f"{repository.location}\0{repository.secrets[PASSWORD]}".encode()).hexdigest()
+
+
+def authority(paths: NodePaths, config: NodeConfig) -> str:
+    """Return a digest of the facts that no restore should undo: the keys, the dissolutions, and the growth to three core nodes."""
+    if config.routes:
+        return GROWN
+    folders = [paths.private / "vo" / vo for vo in config.vos if carries(paths, config, vo)]
+    keys = [(load_vo(folder).x509_key, has_root(folder)) for folder in folders]
+    dissolved = sorted(path.parent.name for path in paths.private.glob(f"audits/*/{LAST_DOCUMENT}"))
+    return hashlib.sha256(msgspec.msgpack.encode((keys, dissolved))).hexdigest()
+
+
+def is_behind(paths: NodePaths, config: NodeConfig, repository: Repository) -> bool:
+    """Tell whether a repository has backups of this node, and the node's `authority` has changed since. XosError."""
+    record, location = load(paths), repository.location
+    if location not in record.stored or record.allowed.get(location) != fingerprint(repository):
+        return False
+    return record.stored[location] != authority(paths, config)
 
 
 def _path(paths: NodePaths) -> Path:

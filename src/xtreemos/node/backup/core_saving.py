@@ -28,26 +28,33 @@ def back_up(paths: NodePaths, vo: str, repository: Repository, limit_s: float, *
     """Store a backup of this node, and return its id.
 
     Returns "" if the node is one of three, or if root has not named this repository, now or before.
+    A node that has become one of three notes that in the repository, so that its earlier backups are not restored.
 
     Raises:
         XosError: no backup was stored.
     """
-    config = load_node(paths)
-    if not core_record.is_only_core(config):
+    if not load_node(paths).core:
         return ""
     with (paths.run / "core-backup.lock").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the schedules of several VOs begin at the same time
+        config, restic = load_node(paths), Restic(repository, paths.restic_cache)
+        if not core_record.is_only_core(config):
+            if core_record.is_behind(paths, config, repository):
+                _note_growth(paths, config, vo, repository, limit_s)
+            return ""
         record, mark = core_record.load(paths), {repository.location: core_record.fingerprint(repository)}
         if is_named_by_root:
             record = msgspec.structs.replace(record, allowed=record.allowed | mark)
             core_record.save(paths, record)
         if not mark.items() <= record.allowed.items():
             return ""
-        record, work = msgspec.structs.replace(record, done_at=int(time.time())), paths.dir / "core-backup"
+        stored = record.stored | {repository.location: core_record.authority(paths, config)}
+        record, work = msgspec.structs.replace(record, done_at=int(time.time()), stored=stored), paths.dir / "core-backup"
         try:
             _stage(paths, config, record, work)
             tags = core_catalog.tags(config.name, config.created_at, str(releases.CURRENT), record.done_at)
-            restic = Restic(repository, paths.restic_cache)
+            if any(work.glob(f"{core_catalog.TOP}/node/vo/*/root.secret")):
+                tags.append(core_catalog.ROOT_KEY)
             summary, unread = restic.back_up(work, core_catalog.TOP, host=vo, tags=tags, parent="", limit_s=limit_s)
         except (OSError, sqlite3.Error, lmdb.Error) as error:
             raise TryLater(f"its state cannot be copied: {error}", f"look at the disk of {paths.dir}") from error
@@ -57,6 +64,14 @@ def back_up(paths: NodePaths, vo: str, repository: Repository, limit_s: float, *
             raise ResticFailed(f"its backup is incomplete: {unread[0]}")
         core_record.save(paths, record)
     return summary.snapshot_id[: catalog.ID_LETTERS]
+
+
+def _note_growth(paths: NodePaths, config: NodeConfig, vo: str, repository: Repository, limit_s: float) -> None:
+    """Store a snapshot whose tags are the message. Restic needs a file for it, and `grid.json` is public."""
+    tags = core_catalog.growth_tags(config.name, config.created_at, int(time.time()))
+    Restic(repository, paths.restic_cache).back_up(paths.dir, paths.grid_json.name, host=vo, tags=tags, parent="", limit_s=limit_s)
+    record = core_record.load(paths)
+    core_record.save(paths, msgspec.structs.replace(record, stored=record.stored | {repository.location: core_record.GROWN}))
 
 
 def _stage(paths: NodePaths, config: NodeConfig, record: core_record.Record, work: Path) -> None:

@@ -25,8 +25,10 @@ from xtreemos.fabric.lease import Lease
 from xtreemos.foundation import tools
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.async_tasks import cancel_all
+from xtreemos.node.backup import core_record
 from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.retention import Keep
+from xtreemos.node.config import usable_settings
 from xtreemos.xtreemfs.mrc import snapshot_schedule
 
 log = logging.getLogger(__name__)
@@ -34,6 +36,7 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 60.0
 RETRY_S: Final = 3600.0
 """A node whose run has failed tries again after this time. Other core nodes try at once: they may reach the repository."""
+CORE_RETRY_S: Final = 600.0
 LEASE_S: Final = 60
 LIMIT_S: Final = 6 * 3600.0
 """For the backup of one volume, unless the plan has another limit."""
@@ -72,11 +75,14 @@ class Order(msgspec.Struct, frozen=True):
 
     vo: str
     plan: Plan
-    since: int
+    since: int | None
 
 
-Run = Callable[[Plan, int], Awaitable[str]]
-"""Backs up what has no backup since a time; returns what has failed, "" if nothing."""
+Run = Callable[[Plan, int | None], Awaitable[str]]
+"""Backs up what has no backup since a time; returns what has failed, "" if nothing.
+
+Without a time it backs up only this core node, and only if `core_record.is_behind`.
+"""
 
 
 def _name(volume: str, location: str) -> str:
@@ -147,6 +153,28 @@ class Schedule:
 
     async def run(self) -> Never:
         """Start the runs that are due, for ever."""
+        tasks = [asyncio.ensure_future(self._run_nightly()), asyncio.ensure_future(self._follow_authority())]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            await cancel_all(tasks)
+        raise AssertionError("neither loop ends")
+
+    async def _follow_authority(self) -> Never:
+        """New keys must not wait for the night, or for a long run of volumes. This concerns one node, so it needs no lease."""
+        failed_at: dict[str, float] = {}
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                for name, plan in (await self._plans()).items():
+                    is_resting = name in failed_at and 0 <= self._clock() - failed_at[name] < CORE_RETRY_S
+                    if not plan.volume and not is_resting and (error := await self._run(plan, None)):
+                        failed_at[name] = self._clock()
+                        log.warning("the core node's backup in %s is outdated: %s", plan.repository.location, error)
+            except XosError as error:
+                log.debug("the core node's backup has to wait: %s", error.line())
+
+    async def _run_nightly(self) -> Never:
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), LOOK_S)
@@ -200,8 +228,10 @@ class Schedule:
         await self._bucket.put(f"{_OUTCOME}.{name}", msgspec.json.encode(outcome))
 
 
-async def run_in_process(paths: NodePaths, vo: str, plan: Plan, since: int) -> str:
+async def run_in_process(paths: NodePaths, vo: str, plan: Plan, since: int | None) -> str:
     """A `Run` in a process of its own, which ends with this one. The secrets go through a pipe."""
+    if since is None and not await asyncio.to_thread(lambda: core_record.is_behind(paths, usable_settings(paths), plan.repository)):
+        return ""
     argv = [*tools.ending_with_us("KILL"), sys.executable, "-m", "xtreemos.node.backup", str(paths.dir)]
     environment = {"PATH": tools.SYSTEM_PATH, "PYTHONPATH": str(tools.modules())}
     pipe = asyncio.subprocess.PIPE

@@ -24,13 +24,13 @@ from xtreemos.foundation.network.addresses import has_address
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
-from xtreemos.node import start
-from xtreemos.node.backup import core_copy
+from xtreemos.node import repairs, spares, start
+from xtreemos.node.backup import core_catalog, core_copy
 from xtreemos.node.backup.core_catalog import CoreBackup
 from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.config import NodeConfig, load_node
-from xtreemos.node.restore import preparation
+from xtreemos.node.restore import guards, preparation
 from xtreemos.node.restore.preparation import Prepared
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.vo.runtime import load_credential
@@ -74,6 +74,7 @@ def _alone(paths: NodePaths) -> Iterator[None]:
 
 def try_out(paths: NodePaths, restic: Restic, backup: CoreBackup) -> Prepared:
     """Restore a backup into a temporary folder, and delete that. XosError."""
+    core_catalog.refuse_outgrown(restic.snapshots(), backup)
     with _alone(paths):
         try:
             return preparation.prepare(restic, backup, paths.dir / "restore-trial")
@@ -86,37 +87,21 @@ def has_state(paths: NodePaths) -> bool:
     return any(paths.private.glob("*")) or bool(supervise.read_pids(str(paths.run)))
 
 
-def check_replaceable(present: NodeConfig | None, backup: CoreBackup) -> None:
-    """Raise UsageError if the machine is known to be another node than the backup's. A grid without VOs holds nothing. Pure."""
-    if present is None or not present.vos:
-        return
-    if (present.name, int(present.created_at)) != (backup.node, backup.founded_at):
-        text = f"this machine is node {present.name}, and backup {backup.id} is of another node, {backup.node}"
-        raise UsageError(text, "restore on another machine, or first let this one leave its VOs with `xos leave --purge`")
-    if present.routes:
-        raise UsageError("this machine has become one of three core nodes since the backup", "replace it: see `xos join --help`")
-
-
-def _present(paths: NodePaths) -> NodeConfig | None:
-    try:
-        return load_node(paths)
-    except (XosError, OSError) as error:
-        log.debug("this machine has no readable node: %s", error)
-        return None
-
-
 def restore(paths: NodePaths, restic: Restic, backup: CoreBackup) -> Journal:
     """Stop the node that may be here, and give the machine the state of a backup. The caller starts the node. XosError."""
     work = _work(paths)
     with _alone(paths):
         if paths.restore_journal.exists():
             raise TryLater("another restore was interrupted on this machine", "repeat the command")
-        check_replaceable(_present(paths), backup)
+        core_catalog.refuse_outgrown(restic.snapshots(), backup)
         if mounted := [path for path in (paths.private, *paths.private.glob(_OBJECT_STORES)) if os.path.ismount(path)]:
             raise UsageError(f"{mounted[0]} is a mount point, which cannot be moved", "unmount it during the restore")
         try:
             prepared = preparation.prepare(restic, backup, work)
             state = preparation.state_in(work)
+            repairs.repair_files(paths, spares.Moment.RESTART)
+            guards.check_replaceable(guards.identify(paths), backup)
+            guards.refuse_revival(paths, state)
             if absent := [disk for disk in load_node(state).disks if not os.path.isdir(disk)]:
                 raise UsageError(
                     f"the node has stored files in {absent[0]}", "mount that disk, or make an empty folder if it is lost"
@@ -172,7 +157,7 @@ def _outwait_skew(paths: NodePaths, prepared: Prepared) -> None:
 
 
 def _stop(paths: NodePaths, state: NodePaths) -> None:
-    if supervise.read_pids(str(paths.run)) and _present(paths) is None:  # `down` reads the settings
+    if supervise.read_pids(str(paths.run)) and guards.readable_node(paths) is None:  # `down` reads the settings
         settings = paths.private / "node.json"
         paths.private.mkdir(mode=0o700, exist_ok=True)
         if settings.exists():
@@ -182,16 +167,17 @@ def _stop(paths: NodePaths, state: NodePaths) -> None:
 
 
 def _keep_accounts(paths: NodePaths, state: NodePaths) -> None:
-    """Keep the node's present table of uids if it is sound: members who have joined since the backup may own local files."""
-    name, present = "accounts.sqlite", _present(paths)
-    if present is None or not present.vos:
-        return
+    """Keep the node's present table of uids if it extends the backup's: members who have joined since may own local files."""
+    name = "accounts.sqlite"
+    repairs.repair_databases(paths)
     try:
         core_copy.copy_database(paths.private / name, state.dir / name)
+        is_complete = guards.has_numbers_of(state.dir / name, state.private / name)
     except sqlite3.Error as error:
         log.info("the table of uids comes from the backup: %s", error)
         return
-    (state.dir / name).replace(state.private / name)
+    if is_complete:
+        (state.dir / name).replace(state.private / name)
 
 
 def _move(paths: NodePaths, journal: Journal) -> None:

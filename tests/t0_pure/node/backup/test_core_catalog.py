@@ -11,7 +11,7 @@ from xtreemos.node.backup import catalog, core_catalog
 from xtreemos.node.backup.restic import Snapshot
 from xtreemos.node.backup.retention import Keep
 from xtreemos.node.config import NodeConfig
-from xtreemos.node.restore.installation import check_replaceable
+from xtreemos.node.restore.guards import check_replaceable
 
 DAY_S = 86_400
 

@@ -33,13 +33,17 @@ class Cores:
     def __init__(self) -> None:
         self.bucket = MemoryBucket()
         self.began: list[str] = []
+        self.looked: list[str] = []
         self.failing: set[str] = set()
         self.tasks: dict[str, asyncio.Task] = {}
         self._zero = asyncio.get_running_loop().time()
         self.first, *_others = [self.start(node) for node in ("n1", "n2", "n3")]
 
     def start(self, node: str) -> Schedule:
-        async def run(_plan: Plan, _since: int) -> str:
+        async def run(_plan: Plan, since: int | None) -> str:
+            if since is None:
+                self.looked.append(node)
+                return ""
             self.began.append(node)
             await asyncio.sleep(600)
             return "no way there" if node in self.failing else ""
@@ -119,5 +123,13 @@ def test_after_a_failure_the_others_try_at_once_and_each_again_after_an_hour():
         await asyncio.sleep(2 * HOUR_S)
         (row,) = await cores.first.rows()
         assert (len(cores.began), row["error"]) == (4, "")
+
+    simulate(scenario)
+
+
+def test_each_core_node_looks_at_its_own_backup_even_during_a_run():
+    async def scenario(cores):
+        await asyncio.sleep(schedule.LOOK_S + 1)
+        assert (cores.began, sorted(cores.looked)) == (["n1"], ["n1", "n2", "n3"])
 
     simulate(scenario)
