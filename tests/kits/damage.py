@@ -55,9 +55,12 @@ _KINDS = {
     UNCHECKED: """node/trusts node/trusts.json node/paused node/pause-at node/vo/*/isolated node/vo/*/former-certificates
         node/audits/*/* node/purge-* node/contact-* node/vo/*/contact-* node/stopped-at node/job-addresses node/jobs/*
         node/backups/*/*/*.json node/backups/*/*/*.snapshot node/grow/*/*.json node/grow/*/*.snapshot node/images/*""",
-    OF_NATS: "node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*",
+    OF_NATS: """node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*
+        node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt
+        node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt""",
     Fate("", "a damaged spare is written anew: see test_spares.py"): "node/*.spare node/*.damaged node/repairs",
-    Fate("", "not damaged by any test"): "node/fs/*/site-*/* node/roots/* node/scratch/* personal.json",
+    Fate("", "not damaged by this test"): """node/fs/*/site-*/* node/roots/* node/scratch/* personal.json node/fs/*/osd/witness.json
+        node/core-backup.json core-backup/* restore.json restore/* restore-trial/* replaced-*/*""",
 }
 KINDS = {pattern: fate for fate, patterns in _KINDS.items() for pattern in patterns.split()}
 
