@@ -18,7 +18,6 @@ from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.backup.repository import PASSWORD, Repository
 from xtreemos.node.config import NodeConfig, carries
-from xtreemos.node.vo.archive import LAST_DOCUMENT
 from xtreemos.vo.pki.authority_keys import has_root, load_vo
 
 log = logging.getLogger(__name__)
@@ -54,7 +53,7 @@ def authority(paths: NodePaths, config: NodeConfig) -> str:
         return GROWN
     folders = [paths.private / "vo" / vo for vo in config.vos if carries(paths, config, vo)]
     keys = [(load_vo(folder).x509_key, has_root(folder)) for folder in folders]
-    dissolved = sorted(path.parent.name for path in paths.private.glob(f"audits/*/{LAST_DOCUMENT}"))
+    dissolved = sorted(path.parent.name for path in paths.private.glob("audits/*/dissolved"))  # see node/vo/archive.py
     return hashlib.sha256(msgspec.msgpack.encode((keys, dissolved))).hexdigest()
 
 
