@@ -43,7 +43,7 @@ def backups(source: Source, secrets: Secrets = SECRETS, as_json: Json = False) -
         lines = [(row.id, row.node, row.vo, _time(row.at), row.release, _time(row.founded_at)) for row in rows]
         table = text.table(("backup", "node", "vo", "state of", "release", "founded"), lines)
         text.show(msgspec.to_builtins(rows), as_json, table if rows else "the repository has no backup of a core node")
-        if holders := [row.id for row in rows if row.has_root_key]:
+        if not as_json and (holders := [row.id for row in rows if row.has_root_key]):
             text.note(f"these backups contain a VO's root key: {' '.join(holders)}")
             text.note("when that key is stored offline and a newer backup lacks it, remove them with `restic forget --prune ID...`")
 
