@@ -56,8 +56,8 @@ _KINDS = {
         node/audits/*/* node/purge-* node/contact-* node/vo/*/contact-* node/stopped-at node/job-addresses node/jobs/*
         node/backups/*/*/*.json node/backups/*/*/*.snapshot node/grow/*/*.json node/grow/*/*.snapshot node/images/*""",
     OF_NATS: """node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*
-        node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt
-        node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt""",
+        node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt node/fabric/*/lost/*
+        node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt node/vo/*/site/*/lost/*""",
     Fate("", "a damaged spare is written anew: see test_spares.py"): "node/*.spare node/*.damaged node/repairs",
     Fate("", "not damaged by this test"): """node/fs/*/site-*/* node/roots/* node/scratch/* personal.json node/fs/*/osd/witness.json
         node/core-backup.json core-backup/* restore.json restore/* restore-trial/* replaced-*/*""",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from xtreemos.aem.manager import driver
 from xtreemos.node.backup import core_record, schedule
-from xtreemos.node.core import guarding, sealing
+from xtreemos.node.core import guarding, recovery, sealing
 from xtreemos.node.sites import registry
 from xtreemos.node.vo import applications, excerpt_server
 from xtreemos.vo.cda import server
@@ -28,6 +28,7 @@ __all__ = [
     "job_ends",
     "outbox",
     "personal_data",
+    "recovery",
     "registry",
     "schedule",
     "sealing",
