@@ -84,10 +84,10 @@ class Owners:
         """Return who asks and the volume, or raise the reason for a refusal."""
         core, state = self._core, self._core.directory.state
         actor = core.actors.get(call.peer, m.who)
+        core.actors.require(call.peer, actor, m.name, "rw")
         if not actor.is_admin:
             self._refuse(str(call.caller), call.method, f"{actor.user or 'nobody'} is no administrator")
             raise PermissionRefused("only an administrator of the VO changes the owner of a volume", "ask one")
-        core.actors.require(call.peer, actor, m.name, "rw")
         record = self._admin.volume(m.name).record
         if record.id in core.moving.closing or (m.name in state.volumes and state.volumes[m.name].running_move):
             raise VolumeMoving
