@@ -22,6 +22,7 @@ from xtreemos.node.vo import backups
 
 STATE = "/var/lib/xtreemos/node"
 GRID_FILE = "/var/lib/xtreemos/grid.json"
+GRID_SPARE = "/var/lib/xtreemos/node/grid.json.spare"
 HEAD = f"{STATE}/vo/demo/site"  # with this folder, `xos up` looks for the site that the node heads
 
 
@@ -169,7 +170,7 @@ def test_jobs_and_logins_work_after_a_core_node_s_directory_is_restored(lab):
 @pytest.mark.story
 def test_another_node_without_its_grid_file_says_what_to_do(lab):
     on_n2 = functools.partial(lab.out, node="n2", user=None)
-    status = on_n2(f"set -e; xos down; rm {GRID_FILE}; mkdir {HEAD}; xos up; xos status")
+    status = on_n2(f"set -e; xos down; rm {GRID_FILE} {GRID_SPARE}; mkdir {HEAD}; xos up; xos status")
     assert f"{GRID_FILE} is missing or lacks VO demo; restore that file" in status
     token = re.search(r"xos1\.\S+", lab.out("xos vo node invite"))[0]
     on_n2(f"set -e; rmdir {HEAD}; xos join --yes {token}")
