@@ -29,5 +29,6 @@ def test_the_image_overrides_the_caller_and_the_driver_comes_first(tmp_path, mon
     given = {"JAVA_HOME": "/mine", "NAMED": "user", "OTHER": "kept", "LD_LIBRARY_PATH": str(tmp_path)}
     done = subprocess.run(argv, env=given, capture_output=True, text=True, check=True)
     found = dict(row.split("=", 1) for row in done.stdout.split("\0") if row)
-    wanted = given | {"JAVA_HOME": "/opt/java", "LD_LIBRARY_PATH": f"{tmp_path}:/opt/torch", "PATH": f"{tmp_path}:/usr/bin:/xos"}
+    path = f"{tmp_path}:/overrides:/usr/bin:/xos"
+    wanted = given | {"JAVA_HOME": "/opt/java", "LD_LIBRARY_PATH": f"{tmp_path}:/opt/torch", "PATH": path}
     assert ({name: found[name] for name in wanted}, done.stderr) == (wanted, "")
