@@ -559,41 +559,68 @@ def test_the_last_of_many_outputs_is_set_aside_too(tmp_path):
 
 def test_a_list_of_outputs_that_fitted_into_a_job_still_does():
     makes = [wrapper.Output(f"results/sample-{number}.csv", is_own=True) for number in range(4000)]
-    assert sum(map(len, wrapper.wrapped(["true"], makes, "mark"))) <= ARGV_BYTES_MAX
+    assert sum(map(len, wrapper.wrapped(["true"], makes, "mark", rule="refuse"))) <= ARGV_BYTES_MAX
 
 
-def leftovers(bench):
-    return [line.split(": ")[2].partition(". ")[0] for line in bench.warnings if "did not rewrite" in line]
+def leftovers(capfd):
+    return [line.split(": ")[2].partition(";")[0] for line in capfd.readouterr().err.splitlines() if "has left files" in line]
 
 
-@pytest.mark.parametrize("makes", ["d", "d/*"])
-def test_the_files_that_only_failed_attempts_wrote_are_named_until_they_are_removed(bench, makes):
+def after_two_failures(bench, makes, more="", reader=True):
+    """Return a flow whose first step has left d/part1 and d/part2 behind, and will now write d/part3."""
     bench.sh("mkdir d; echo mine > d/old; echo 1 > turn")
-    run = "cp turn d/part$(cat turn); cp turn d/log; test -e good"
-    bench.run(f"[a]\nrun = '{run}'\nmakes = '{makes}'\n[b]\nrun = 'cat d/part* > all'\nreads = '{makes}'", code=1)
+    flow = f"[a]\nrun = 'cp turn d/part$(cat turn); cp turn d/log; test -e good'\nmakes = '{makes}'\n{more}\n"
+    flow += f"[b]\nrun = 'cat d/part* > all'\nreads = '{makes}'" * reader
+    bench.run(flow, code=1)
     bench.sh("echo 2 > turn")
     bench.run(code=1)
-    assert leftovers(bench) == []
     bench.sh("echo 3 > turn; touch good")
-    assert (bench.run(), leftovers(bench)) == ("a b", ["d/part1, d/part2"])
-    assert (bench.run(options=["--show"]), leftovers(bench)) == ("", ["d/part1, d/part2"])
-    bench.sh("rm d/part1 d/part2; touch d/part3")
-    assert (bench.run(), leftovers(bench), texts(bench, "all")) == ("b", [], ["3\n"])
+    return flow
 
 
-def test_the_files_of_a_killed_attempt_are_named_after_a_retry_within_the_job(bench):
+@pytest.mark.parametrize("makes", ["d", "d/", "d/*"])
+@pytest.mark.parametrize(("resumes", "result"), [("true", "1\n2\n3\n"), ("false", "3\n")])
+def test_a_step_fails_rather_than_pass_on_the_files_of_failed_attempts_until_it_says_whether_it_resumes(
+    bench, capfd, makes, resumes, result
+):
+    flow = after_two_failures(bench, makes)
+    bench.run(code=1)
+    assert (bench.rows["a", 0].has_failed, leftovers(capfd)) == (True, ["d/part1 d/part2"])
+    assert (bench.run(f"resumes = {resumes}\n{flow}"), texts(bench, "all") + texts(bench, "d/old")) == ("a b", [result, "mine\n"])
+    assert (bench.run(), leftovers(capfd)) == ("", [])
+
+
+def test_a_step_that_does_not_resume_loses_no_file_of_a_failed_attempt(bench):
+    after_two_failures(bench, "d", "resumes = false")
+    assert (bench.run(), texts(bench, "all") + texts(bench, ".xos-flow/part*")) == ("a b", ["3\n", "1\n", "2\n"])
+
+
+def test_a_step_that_no_other_step_needs_succeeds_and_names_the_files_of_failed_attempts(bench, capfd):
+    after_two_failures(bench, "d", reader=False)
+    assert (bench.run(), leftovers(capfd)) == ("a", ["d/part1 d/part2"])
+    assert (bench.run(options=["--all"]), leftovers(capfd)) == ("a", [])
+
+
+@pytest.mark.parametrize(("then", "named"), [("touch d/whole", ["d/half"]), ("echo >> d/half", []), ("mv d/half d/whole", [])])
+def test_only_the_untouched_files_of_a_killed_attempt_fail_a_retry_within_the_job(bench, capfd, then, named):
     def run_twice(seq, spec):
         once(seq, spec)
         once(seq, spec)
 
     once, bench._run = bench._run, run_twice
-    bench.run("[a]\nrun = 'mkdir -p d; [ -e d/half ] || { touch d/half; kill -9 $PPID; exit; }; touch d/whole'\nmakes = 'd'")
-    assert leftovers(bench) == ["d/half"]
+    run = f"mkdir -p d; [ -e d/half ] || {{ touch d/half; kill -9 $PPID; exit; }}; {then}"
+    bench.run(f"[a]\nrun = '{run}'\nmakes = 'd'\n[b]\nrun = 'true'\nneeds = 'a'", code=len(named))
+    assert leftovers(capfd) == named
 
 
 @pytest.mark.parametrize("more", ["makes = 'd'\ncount = 2", "makes = 'd'\nreads = 'd'"])
-def test_no_file_that_a_task_shares_or_reads_is_blamed_on_its_failed_attempt(bench, more):
+def test_no_file_that_a_task_shares_or_reads_is_blamed_on_its_failed_attempt(bench, capfd, more):
     bench.sh("mkdir d")
     bench.run(f"[a]\nrun = '[ -e good ] || {{ touch d/$XOS_INDEX; test $XOS_INDEX = 1; }}'\n{more}", code=1)
     bench.sh("touch good")
-    assert (bench.run(), leftovers(bench)) == ("a", [])
+    assert (bench.run(), leftovers(capfd)) == ("a", [])
+
+
+def test_resumes_is_true_or_false():
+    with pytest.raises(BadDocument, match=":3: resumes is true or false"):
+        file.read(b"[a]\nrun = 'true'\nresumes = 'yes'", "f.toml")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import enum
 import functools
+import itertools
 import re
 import shlex
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from xtreemos.aem.definition.constraints import implied
 from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.detached_options import DetachedOptions
-from xtreemos.aem.flow.wrapper import NOTE_ATTEMPT, NOTE_SUCCESS, Output, wrapped
+from xtreemos.aem.flow.wrapper import RULES, Output, wrapped
 from xtreemos.aem.jobspec import ARGV_BYTES_MAX, RETRY_MAX, BadSpec, JobSpec
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.util.argument_encoding import text_of
@@ -285,15 +286,16 @@ def _match_script(argv: list[str], spec: JobSpec) -> re.Match[str] | None:
 @functools.cache
 def _step_script() -> re.Pattern[str]:
     """Match the scripts of `flow.wrapper`, whose own examples are the templates."""
-    outputs: tuple[list[Output], ...] = [], [Output("FILE")], [Output("FILE", is_own=True)]
-    examples = {wrapped(["x"], makes, "MARK", is_kept=is_kept)[2] for makes in outputs for is_kept in (False, True)}
+    outputs: tuple[list[Output], ...] = [], [Output("FILE")], [Output("FILE", is_own=True)], [Output("*FILE", is_own=True)]
+    cases = itertools.product(outputs, (False, True), RULES)
+    examples = {wrapped(["x"], makes, "MARK", is_kept=is_kept, rule=rule)[2] for makes, is_kept, rule in cases}
     pattern = "|".join(re.escape(re.sub("[0-9a-f]{12}", "HASH", one)) for one in sorted(examples))
     for example, general in {
         "_set_aside ./FILE HASH\n": f"(?:_set_aside {_FILE} [0-9a-f]+\n)+",
+        " ./*FILE": f"(?: {_FILE})+",
         " ./FILE": f"(?: {_FILE})+",
         ' "$_m.HASH"': r'(?: "\$_m\.[0-9a-f]+")+',
         "MARK": _WORD,
-        **{f"{line}\n": f"(?:{re.escape(line)}\n)?" for line in (NOTE_ATTEMPT, NOTE_SUCCESS)},  # release 0.5 lacks them
     }.items():
         pattern = pattern.replace(re.escape(example), general)
     return re.compile(pattern)

@@ -32,17 +32,14 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import TryLater, UsageError, XosError
 from xtreemos.foundation import documents, filescope
 from xtreemos.foundation.documents import BadDocument
-from xtreemos.foundation.namelists import first_names
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.util.argument_encoding import bytes_of, readable
 from xtreemos.names import task_id, task_index, unix_name
-from xtreemos.transfer.wire import shown
 
 _T = TypeVar("_T")
 LOOK_S = (0.1, 1.0)
 """The pause between two looks: after a change, and at last; and a millisecond more for each job."""
 FAILURES_TOLD = 10
-LEFTOVERS_TOLD = 50
 STOP_AT_ONCE = 16
 SINGLY_MAX = 200
 """Up to so many tasks with sources of their own are submitted one by one, so that a change of one source repeats only its task."""
@@ -70,23 +67,12 @@ def _old_output_warnings(step: file.Step, files: plan.Files, indexes: list[int],
             f"step {step.name} appends to its output {readable(name)}, so a repetition "
             "adds to the earlier lines; remove or empty the file at the start of the step"
         )
-    failed = (index for index in indexes if index in rows and plan.state_of(rows[index]) == "failed")
+    failed = (index for index in indexes if step.resumes is None and index in rows and plan.state_of(rows[index]) == "failed")
     if kept := next((files.kept[task] for index in failed for task in (index, None) if task in files.kept), ""):
         yield (
             f"step {step.name}: its output {readable(kept)} may hold unfinished files of the failed attempt, "
-            "which later steps take for results unless the step replaces or removes them"
+            "so the step must replace or remove them, or have the key `resumes`; see `xos flow --help`"
         )
-
-
-def _leftover_warnings(files: Mapping[str, plan.Files]) -> list[str]:
-    """Return a line for each step whose outputs still have files of a failed or lost attempt. Pure."""
-    return [  # without the touch, the reader of a pattern would not run again
-        f"step {name}: its successful attempt did not rewrite these files of a failed or lost one: "
-        f"{first_names([shown(readable(path)) for path in one.leftovers], LEFTOVERS_TOLD)}. Later steps take them for results. "
-        "Unless the step has resumed from them, remove them, touch another of its files, and run the flow again"
-        for name, one in files.items()
-        if one.leftovers
-    ][:FAILURES_TOLD]
 
 
 class FlowCommand:
@@ -183,7 +169,6 @@ class FlowCommand:
             tasks, stale = await self._look(), {}
         if not once and not chosen.detach:
             return await self._watch(tasks, stale, seen.files, colour=self._call.terminal and not hello.environment.get("NO_COLOR"))
-        await self._tell_leftovers(seen.files)
         steps = plan.shown(self._flow, tasks, stale, time.time())
         if chosen.json:
             await self._call.write_json([dataclasses.asdict(step) for step in steps])
@@ -388,7 +373,6 @@ class FlowCommand:
                 await self._tell_failures(rows)
                 for line in repetitions(self._flow, tasks):
                     await self._call.warn(line)
-                await self._tell_leftovers(files)
                 for name, changed_file in list(culprits.items())[:FAILURES_TOLD]:
                     await self._call.warn(
                         f"{readable(changed_file)} has changed since step {name} began: run the flow again; "
@@ -400,10 +384,6 @@ class FlowCommand:
             pause_s, before = LOOK_S[0] if changed else min(LOOK_S[1], 1.5 * pause_s), {step.name: step.state for step in steps}
             await asyncio.sleep(pause_s + len(rows) / 1000)
             tasks = await self._look()
-
-    async def _tell_leftovers(self, files: Mapping[str, plan.Files]) -> None:
-        for line in _leftover_warnings(files):
-            await self._call.warn(line)
 
     async def _draw(self, steps: list[plan.Shown], drawn: int, *, whole: bool, colour: bool) -> int:
         """Draw over the `drawn` lines before; return how many there are now. What does not fit the window is left out until the end."""

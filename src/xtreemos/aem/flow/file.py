@@ -34,8 +34,8 @@ RETRY = 3
 """A flow outlives its nodes unless it says otherwise."""
 OPTIONS = tuple(key for key in STEP_OPTIONS if key != "env")
 """Keys that are the options of `xos sub`."""
-_OF_STEP = ("run", "shell", "needs", "reads", "makes", "env", *OPTIONS)
-_OF_FLOW = ("notify", "shell", "env", *OPTIONS)
+_OF_STEP = ("run", "shell", "needs", "reads", "makes", "resumes", "env", *OPTIONS)
+_OF_FLOW = ("notify", "shell", "resumes", "env", *OPTIONS)
 _NAME = re.compile(r"[^:]{1,64}")
 _STRING = r"""\"\"\"(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}|\'\'\'(?:[^']|'(?!''))*+'{0,5}|"(?:[^"\\\n]|\\[\s\S])*+"?|'[^'\n]*+'?"""
 _STRING_OR_COMMENT = re.compile(rf"#[^\n]*|{_STRING}")
@@ -59,6 +59,8 @@ class Step:
     reads: tuple[str, ...]
     makes: tuple[str, ...]
     makes_place: str
+    resumes: bool | None = None
+    """Whether the step continues from the files of its failed attempts; None if the file does not say."""
 
     @property
     def common_outputs(self) -> list[str]:
@@ -174,7 +176,10 @@ class _Reader:
             raise self._bad(name, "count", f"a flow has at most {TASKS_MAX} jobs")
         shell, needs = self._shell(name, is_script=isinstance(run, str)), self._needs(name)
         reads, makes = (self._files(name, key, chosen.count) for key in ("reads", "makes"))
-        step = Step(name, self._place(name), chosen, run, shell, needs, needs, reads, makes, self._place(name, "makes"))
+        resumes = self._tables[name].get("resumes", self._common.get("resumes"))
+        if not isinstance(resumes, bool | None):
+            raise self._bad(name, "resumes", "resumes is true or false")
+        step = Step(name, self._place(name), chosen, run, shell, needs, needs, reads, makes, self._place(name, "makes"), resumes)
         is_default = "retry" not in self._common and "retry" not in self._tables[name]
         if is_default and only_appended(run, step.common_outputs):
             return replace(step, chosen=replace(chosen, retry=0))  # a retry would double the lines

@@ -87,8 +87,6 @@ class Files:
     kept: Mapping[int | None, str] = field(default_factory=dict)
     """For a task, or None for all, an existing output that is a directory or pattern and no input. A step may resume from its
     files, so those of a failed attempt are not set aside."""
-    leftovers: tuple[str, ...] = ()
-    """The files in the own outputs of successful tasks that were last written during a failed or lost attempt."""
 
     def of_task(self, index: int) -> tuple[Inputs, ...]:
         """Return all inputs of a task."""

@@ -17,11 +17,10 @@ import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from xtreemos.aem.flow import disk, order, plan, script, wrapper
+from xtreemos.aem.flow import disk, leftovers, order, plan, script, wrapper
 from xtreemos.aem.flow.disk import Disk, Entry, names_of
 from xtreemos.aem.flow.file import NAME_CHARS_MAX, Flow, Step, of_task
 from xtreemos.aem.flow.makers import Makers, Name, Part
-from xtreemos.errors import UsageError
 from xtreemos.foundation import datemarks
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.transfer.copies import tree
@@ -72,11 +71,12 @@ def look(flow: Flow, settings: Mapping[str, Setting], site: Site) -> Survey:
             if declared.setdefault(path, one.step.name) != one.step.name:
                 hint = "if this step only updates the file, name it in its reads, too"
                 raise BadDocument(f"{one.step.makes_place}step {declared[path]} makes {name}, too", hint)
-    outputs = Disk(site.same, site.source, site.entries_max)  # large outputs must not use up the bounds of the inputs
-    seen = {one.step.name: one.look(outputs) for one in steps}
+    seen = {one.step.name: one.look() for one in steps}
     certain = {one.step.name: {declared[path] for path in one.read_paths if path in declared} - {one.step.name} for one in steps}
     possible = {name: {maker for inputs in (one.common, *one.own) for maker, _ in inputs.makers} for name, one in seen.items()}
-    return Survey(order.ordered(flow, certain, possible), seen, {one.step.name: one.argv for one in steps})
+    ordered = order.ordered(flow, certain, possible)
+    needed = {name for step in ordered.steps for name, when in step.needs.items() if when == "ok"}
+    return Survey(ordered, seen, {one.step.name: functools.partial(one.argv, is_needed=one.step.name in needed) for one in steps})
 
 
 class _Collector:
@@ -135,13 +135,13 @@ class _StepFiles:
         marks = posixpath.join(f"{site.home}/.cache" if is_at_home else self._folder.path, disk.MARKS)
         self._mark = posixpath.join(marks, hashlib.sha256(ascii((site.home, site.key, step.name)).encode()).hexdigest()[:24])
 
-    def argv(self) -> list[str]:
-        """Return the arguments of the step's job."""
+    def argv(self, *, is_needed: bool) -> list[str]:
+        """Return the arguments of the step's job. `is_needed`: another step depends on the success of this step."""
         run = self.step.run
         words = script.shell_words(self.step.shell, run) if isinstance(run, str) else run
-        return wrapper.wrapped(words, self._outputs, self._mark, is_kept=self.step.chosen.keep_s is not None)
+        rule = leftovers.rule_for(self.step.resumes, is_needed=is_needed)
+        return wrapper.wrapped(words, self._outputs(), self._mark, is_kept=self.step.chosen.keep_s is not None, rule=rule)
 
-    @functools.cached_property
     def _outputs(self) -> list[wrapper.Output]:
         inputs = Makers(self.step.place)
         for _, name in self._each([*self.step.reads, *(used.name for used in self._revealed.uses if not used.may_be_own)]):
@@ -200,8 +200,8 @@ class _StepFiles:
             if not rest and entry.path not in updated:
                 yield name, path
 
-    def look(self, outputs: Disk) -> plan.Files:
-        """Return what there is of the step's files. `outputs` is searched for leftovers."""
+    def look(self) -> plan.Files:
+        """Return what there is of the step's files."""
         count = self.step.chosen.count
         mentioned = script.mentioned(self._text) - {"XOS_INDEX", *_PER_SESSION}
         variables = tuple((name, self._setting.env[name]) for name in sorted(mentioned) if name in self._setting.env)
@@ -225,25 +225,7 @@ class _StepFiles:
         marks = {index: plan.Mark(status.st_mtime_ns, status.st_ctime_ns) for index, status in statuses if status}
         absent |= {index for index, mark in marks.items() if mark.began_ns == wrapper.VOID_S * 10**9}
         unmade = frozenset(index for index in range(count) if {index, None} & absent)
-        leftovers = {name for index, mark in marks.items() for name in self._leftovers(outputs, index, mark)}
-        return plan.Files(common, own, variables, unmade, marks, kept=kept, leftovers=tuple(sorted(leftovers)))
-
-    def _leftovers(self, outputs: Disk, index: int, mark: plan.Mark) -> Iterator[str]:
-        """Yield one task's share of `plan.Files.leftovers`. The ctime counts, because programs such as tar set the mtime."""
-        failed = self._disk.status(f"{self._mark}.{index}.{wrapper.FAILED}") if self.step.makes else None
-        if failed is None or self._disk.status(f"{self._mark}.{index}.{wrapper.OPEN}"):
-            return
-        for name in (of_task(one.name, index) for one in self._outputs if one.is_own):
-            if self._setting.folder is None and not name.startswith("/"):
-                continue
-            try:
-                start, rest = outputs.split(name, self._folder, "*?")
-                for entry in (one for match in outputs.matches(start, rest) for one in outputs.walk(match)):
-                    is_file = not entry.is_folder and entry.links == start.links  # a link may lead to another step's file
-                    if is_file and entry.status and failed.st_mtime_ns <= entry.status.st_ctime_ns < mark.began_ns:
-                        yield entry.name
-            except UsageError:
-                yield f"perhaps some of the many files in {name}"
+        return plan.Files(common, own, variables, unmade, marks, kept=kept)
 
     def _look_at_outputs(self) -> tuple[set[int | None], dict[int | None, str]]:
         """Return the tasks that lack an output, with None for all, and `plan.Files.kept`."""

@@ -4,9 +4,6 @@ The script travels with the job, so it also works on nodes of earlier versions, 
 
 It touches the task's *mark*, `$_m`, when it begins. If the step has outputs, it checks them at the end, syncs them because the node
 may fail next, and then renews only the ctime of the mark. A mark that cannot be written fails no step.
-
-In a directory or pattern, nothing tells a failed attempt's debris from the finished files with which the next attempt resumes. Moving
-those would spoil correct results, so they stay. The script records when they were written, and `xos flow` names them.
 """
 
 from __future__ import annotations
@@ -18,13 +15,17 @@ import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import get_args
 
 from xtreemos.aem import jobspec
+from xtreemos.aem.flow import leftovers
 from xtreemos.aem.flow.disk import MARKS
 from xtreemos.aem.flow.script import INDEX
 from xtreemos.foundation.util.argument_encoding import bytes_of
 
 VOID_S = 1
+RULES = (None, *get_args(leftovers.Rule))
+"""All values of the argument `rule` of `wrapped`."""
 
 _SET_ASIDE = f"""\
 _set_aside() {{
@@ -36,15 +37,7 @@ _set_aside() {{
 }}"""
 """Sets the regular file $1 aside if an attempt has created it and has not succeeded. The file `$_m.$2` exists for that long."""
 ARGV_BYTES_MAX = jobspec.ARGV_BYTES_MAX - 8192
-"""Outputs are set aside as far as their lines fit into this. The rest is for the fixed lines, and for other wrappers."""
-
-OPEN, FAILED = "open", "failed"
-"""Suffixes of files beside the mark, dated at the first attempt after the task's last success.
-
-OPEN exists until an attempt succeeds. It then becomes FAILED, unless that was the first attempt.
-"""
-NOTE_ATTEMPT = f'_r=; if [ -e "$_m.{OPEN}" ]; then _r=1; else true 2>/dev/null >"$_m.{OPEN}"; fi'
-NOTE_SUCCESS = f'if [ "$_r" ]; then mv -f "$_m.{OPEN}" "$_m.{FAILED}"; else rm -f "$_m.{OPEN}" "$_m.{FAILED}"; fi 2>/dev/null'
+"""Outputs are set aside and searched for leftovers as far as their lines fit into this. The rest is for the fixed lines, and for other wrappers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,20 +48,25 @@ class Output:
     is_own: bool = False
 
 
-def wrapped(argv: Sequence[str], makes: Sequence[Output], mark: str, *, is_kept: bool = False) -> list[str]:
+def wrapped(
+    argv: Sequence[str], makes: Sequence[Output], mark: str, *, is_kept: bool = False, rule: leftovers.Rule | None = None
+) -> list[str]:
     """Return the arguments of a step's job. The mark of each task is `mark`.INDEX.
 
     A task starts without the own outputs that a lost or failed attempt has created, so a retry appends to no partial result.
+    `rule` applies to the files in its own directories and patterns. Without a rule, the script is that of release 0.5.
 
     `xos restart` can revive a kept job after a newer one has made the outputs. A link beside the mark therefore names the latest job,
     and any other job that ends dates the mark back to VOID_S, which makes the task due.
     """
-    own = _movable(argv, makes, mark)
+    searched = _fitting_own(argv, makes, mark)
+    own = [name for name in searched if not re.search(r"[*?]", name)]
+    before, after = leftovers.lines(rule) if rule and searched else ([], [])
     lines = [f'_m={shlex.quote(mark)}."$XOS_INDEX"', '[ -d "${_m%/*}" ] || mkdir -p "${_m%/*}" 2>/dev/null']
     if own:
         lines += [_SET_ASIDE, *map(_setting_aside, own)]
-    if makes:
-        lines.append(NOTE_ATTEMPT)
+    if before:
+        lines += [f'_own() {{ for _f in {" ".join(map(_quoted, searched))}; do "$@"; done; }}', *before]
     lines.append('touch "$_m" 2>/dev/null')
     if makes:
         claim = 'ln -sfn "$XOS_JOB" "$_m.job" 2>/dev/null'
@@ -82,8 +80,8 @@ def wrapped(argv: Sequence[str], makes: Sequence[Output], mark: str, *, is_kept:
             '[ -e "$_f" ] || { printf "xos: the step did not make %s\\n" "${_f#./}" >&2; _end 1; }',
             'find -H "$_f" \\( -type f -o -type d \\) -exec sync {} + || exit',
             "done",
+            *after,
             *([f"rm -f {records} 2>/dev/null"] if own else []),
-            NOTE_SUCCESS,
             "_end 0",
         ]
     else:
@@ -92,11 +90,11 @@ def wrapped(argv: Sequence[str], makes: Sequence[Output], mark: str, *, is_kept:
     return [*outer, "-c", "\n".join(lines), outer[0], *argv]
 
 
-def _movable(argv: Sequence[str], makes: Sequence[Output], mark: str) -> list[str]:
-    """Return the outputs that are set aside if they are regular files."""
-    own = [one.name for one in makes if one.is_own and not re.search(r"[*?]", one.name)]
+def _fitting_own(argv: Sequence[str], makes: Sequence[Output], mark: str) -> list[str]:
+    """Return the own outputs, as far as their lines fit into the job's arguments."""
+    own = [one.name for one in makes if one.is_own]
     left_bytes = ARGV_BYTES_MAX - _size_bytes(*argv, mark, *(_quoted(one.name) for one in makes))
-    totals = itertools.accumulate(_size_bytes(_setting_aside(name), _record(name)) for name in own)
+    totals = itertools.accumulate(_size_bytes(_setting_aside(name), _record(name), _quoted(name)) for name in own)
     return [name for name, total_bytes in zip(own, totals, strict=True) if total_bytes <= left_bytes]
 
 

@@ -21,6 +21,8 @@ WRAPPED = [
     redirect.wrapped(PROGRAM, "out", append=True, in_image=True),
     [*wrappers.LINK, "/a", "/b", *PROGRAM],
     *(wrapper.wrapped(PROGRAM, OUTPUTS[at:], "/m n", is_kept=is_kept) for at in (0, 2, 3) for is_kept in (False, True)),
+    *(wrapper.wrapped(PROGRAM, OUTPUTS, "/m n", rule=rule) for rule in ("keep", "move", "warn", "refuse")),
+    wrapper.wrapped(PROGRAM, [wrapper.Output("d/*.csv", is_own=True), wrapper.Output("e")], "/m n", rule="refuse"),
 ]
 
 
@@ -35,13 +37,6 @@ def test_a_wrapper_is_removed_unless_it_was_changed(argv):
     for text in (f"other; {argv[at]}", f"{argv[at]}\nother", argv[at].replace("=", "=$(other)", 1).replace("-sfT", "`other`")):
         changed = [*argv[:at], text, *argv[at + 1 :]]
         assert command_of(job(changed, command="python3")).argv == changed
-
-
-def test_the_script_of_a_step_of_release_0_5_is_still_recognised():
-    shell, option, text, *rest = wrapper.wrapped(PROGRAM, OUTPUTS, "/m n")
-    earlier = "\n".join(line for line in text.split("\n") if line not in (wrapper.NOTE_ATTEMPT, wrapper.NOTE_SUCCESS))
-    assert earlier != text
-    assert command_of(job([shell, option, earlier, *rest])).argv == PROGRAM
 
 
 def test_a_script_stands_for_its_program_only_if_it_runs_nothing_else():

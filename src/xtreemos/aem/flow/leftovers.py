@@ -1,0 +1,64 @@
+"""The lines of a step's script that deal with *leftovers*: the files that failed attempts have written into a directory or pattern. Pure.
+
+Nothing tells debris from the finished files with which the next attempt resumes, so the step's key `resumes` decides.
+The lines belong to the script of `wrapper`, which defines `$_m`, `_end` and, for the outputs to be searched, `_own`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+from xtreemos.aem.flow.disk import MARKS
+
+Rule = Literal["keep", "move", "warn", "refuse"]
+NAMES_MAX: Final = 10
+"""A message names so many files."""
+
+_OPEN: Final = '"$_m.open"'
+"""A file that exists from the first attempt after the task's last success until the next success."""
+_FIND: Final = f"""\
+_find() {{
+  [ ! -d "$_f" ] || _f=${{_f%/}}/
+  [ ! -e "$_f" ] || find "$_f" -name {MARKS} -prune -o ! -type d -cnewer {_OPEN} "$@"
+}}"""
+"""Applies an action of `find` to the leftovers in the output `$_f`. The ctime counts, because programs such as tar set the mtime."""
+_MOVE: Final = rf"""_move() {{
+  _d=${{_f%/}}; _d=${{_d%/*}}/{MARKS}
+  [ "$(_find -print -quit)" ] || return 0
+  mkdir -p "$_d" && _find -exec mv --backup=numbered -t "$_d" {{}} + || exit
+  printf 'xos: the unfinished files in %s were moved to %s/\n' "${{_f#./}}" "${{_d#./}}" >&2
+}}"""
+_LIST: Final = r"""_l=; _list() { _own _find -printf '%C@ %p\n' | sort -u; }"""
+_NAME_UNCHANGED: Final = rf"""[ -z "$_l" ] ||
+  _l=$({{ printf '%s\n' "$_l"; _list; }} | sort | uniq -d | sed -n '1,{NAMES_MAX}s|^[^ ]* \(\./\)*| |p' | tr -d '\n')
+[ -z "$_l" ] || printf 'xos: a failed attempt has left files in the outputs:%s; %s\n' "$_l" \
+  'give the step "resumes = true" to keep such files, or "resumes = false" to move them away' >&2"""
+_CLOSE: Final = f"rm -f {_OPEN} 2>/dev/null"
+
+
+class Lines(NamedTuple):
+    """The lines that run before the step's command, and those that run after its success."""
+
+    before: list[str]
+    after: list[str]
+
+
+def rule_for(resumes: bool | None, *, is_needed: bool) -> Rule:
+    """Decide about the leftovers of a step. Without the key `resumes`, no later step may take them for results."""
+    if resumes is None:
+        return "refuse" if is_needed else "warn"
+    return "keep" if resumes else "move"
+
+
+def lines(rule: Rule) -> Lines:
+    """Return the lines that carry out a rule. "warn" and "refuse" ignore the files that the successful attempt has rewritten."""
+    if rule == "keep":
+        return Lines([_on_repetition(":")], [_CLOSE])
+    if rule == "move":
+        return Lines([_FIND, _MOVE, _on_repetition("_own _move")], [_CLOSE])
+    refusal = ['[ -z "$_l" ] || _end 1'] if rule == "refuse" else []
+    return Lines([_FIND, _LIST, _on_repetition("_l=$(_list)")], [_NAME_UNCHANGED, *refusal, _CLOSE])
+
+
+def _on_repetition(command: str) -> str:
+    return f"if [ -e {_OPEN} ]; then {command}; else true 2>/dev/null >{_OPEN}; fi"
