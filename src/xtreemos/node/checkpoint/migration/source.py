@@ -142,7 +142,10 @@ class MigrationSource:
         return {node for node, fingerprint in fingerprints.items() if fingerprint not in alike}
 
     async def _is_alike(self, vo: str, node: str, fingerprint: str, wanted: Requirements) -> bool:
-        """A node that gives no answer counts as unlike. So does one of an earlier release, which would ask for a capture."""
+        """A node that gives no answer counts as unlike. So does one of an earlier release, which would ask for a capture.
+
+        The published `fingerprint` may be minutes old, and the node may since have got the same update as this node.
+        """
         if (key := (vo, fingerprint, hash(wanted))) not in self._verdicts:
             try:
                 async with asyncio.timeout(COMPARE_S), self.pool(vo) as pool:
@@ -150,9 +153,12 @@ class MigrationSource:
             except (XosError, TimeoutError) as error:
                 log.info("node %s does not compare its software: %s", node, error)
                 return False
+            said = answer if isinstance(answer, dict) else {}
+            if said.get("fingerprint") != fingerprint:
+                return said.get("alike") is True or said.get("fingerprint") == await self._saver.captures.refresh()
             if len(self._verdicts) >= VERDICTS_MAX:
                 self._verdicts.clear()
-            self._verdicts[key] = isinstance(answer, dict) and answer.get("alike") is True
+            self._verdicts[key] = said.get("alike") is True
         return self._verdicts[key]
 
     def _differs(self, other: Candidate) -> bool:

@@ -110,14 +110,17 @@ class MigrationTarget:
         return {"store": self._jobs.store.store_id}
 
     async def compare(self, call: ServerCall) -> Any:
-        """`move.compare {installed, files}` of a node, if the owner accepts that node: answers `{alike}`, whether a job with these requirements would go on here without a capture."""
+        """`move.compare {installed, files}` of a node, if the owner accepts that node: answers `{alike, fingerprint}`.
+
+        `alike` tells whether a job with these requirements would go on here without a capture.
+        """
         await self._trust.look_up(call.caller.vo)
         self._trust.check_sender(call.caller)
         try:
             wanted = msgspec.convert(call.params, Requirements)
         except msgspec.ValidationError as error:
             raise BadImage("the requirements of the job cannot be read") from error
-        return {"alike": await self._saver.captures.is_alike(wanted)}
+        return {"alike": await self._saver.captures.is_alike(wanted), "fingerprint": await self._saver.captures.refresh()}
 
     async def _admit_one_copy(self, spec: JobSpec, attempt: int) -> None:
         """Remove the complete copies of earlier attempts, whose senders have failed. Raises TryLater if another copy is left."""
