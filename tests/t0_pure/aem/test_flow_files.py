@@ -592,7 +592,7 @@ def test_a_step_fails_rather_than_pass_on_the_files_of_failed_attempts_until_it_
 
 def test_a_step_that_does_not_resume_loses_no_file_of_a_failed_attempt(bench):
     after_two_failures(bench, "d", "resumes = false")
-    assert (bench.run(), texts(bench, "all") + texts(bench, ".xos-flow/part*")) == ("a b", ["3\n", "1\n", "2\n"])
+    assert (bench.run(), texts(bench, "all") + texts(bench, ".cache/.xos-flow/unfinished/part*")) == ("a b", ["3\n", "1\n", "2\n"])
 
 
 def test_a_step_that_no_other_step_needs_succeeds_and_names_the_files_of_failed_attempts(bench, capfd):
@@ -601,7 +601,10 @@ def test_a_step_that_no_other_step_needs_succeeds_and_names_the_files_of_failed_
     assert (bench.run(options=["--all"]), leftovers(capfd)) == ("a", [])
 
 
-@pytest.mark.parametrize(("then", "named"), [("touch d/whole", ["d/half"]), ("echo >> d/half", []), ("mv d/half d/whole", [])])
+@pytest.mark.parametrize(
+    ("then", "named"),
+    [("touch d/whole", ["d/half"]), ("chmod -R g+r d", ["d/half"]), ("echo >> d/half", []), ("mv d/half d/whole", [])],
+)
 def test_only_the_untouched_files_of_a_killed_attempt_fail_a_retry_within_the_job(bench, capfd, then, named):
     def run_twice(seq, spec):
         once(seq, spec)
@@ -619,6 +622,27 @@ def test_no_file_that_a_task_shares_or_reads_is_blamed_on_its_failed_attempt(ben
     bench.run(f"[a]\nrun = '[ -e good ] || {{ touch d/$XOS_INDEX; test $XOS_INDEX = 1; }}'\n{more}", code=1)
     bench.sh("touch good")
     assert (bench.run(), leftovers(capfd)) == ("a", [])
+
+
+@pytest.mark.parametrize("more", ["reads = 'd/old'", "[c]\nrun = 'touch d/plot'\nneeds = 'a'\nmakes = 'd/plot'"])
+def test_a_directory_is_checked_although_the_step_reads_one_of_its_files_or_another_step_makes_one(bench, capfd, more):
+    flow = after_two_failures(bench, "d", more)
+    bench.run(code=1)
+    assert {"d/part1", "d/part2"} <= set(leftovers(capfd)[0].split())
+    with pytest.raises(BadDocument, match="step a: resumes = false cannot move the files of d,"):
+        bench.run(f"resumes = false\n{flow}")
+
+
+def test_tasks_that_share_a_directory_cannot_have_its_files_moved(bench):
+    with pytest.raises(BadDocument, match="cannot move the files of d,"):
+        bench.run("[a]\nrun = 'mkdir -p d'\nmakes = 'd'\ncount = 2\nresumes = false")
+
+
+@pytest.mark.parametrize(("resumes", "text"), [("true", "x\nx\n"), ("false", "x\n")])
+def test_resumes_also_decides_about_a_named_file_and_puts_nothing_beside_it(bench, resumes, text):
+    for _ in range(2):
+        bench.run(f"[a]\nrun = 'mkdir -p d; echo x >> d/o; false'\nmakes = 'd/o'\nresumes = {resumes}", code=1)
+    assert texts(bench, "d/*") == [text]
 
 
 def test_resumes_is_true_or_false():

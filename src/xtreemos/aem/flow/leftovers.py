@@ -22,13 +22,16 @@ _find() {{
   [ ! -e "$_f" ] || find "$_f" -name {MARKS} -prune -o ! -type d -cnewer {_OPEN} "$@"
 }}"""
 """Applies an action of `find` to the leftovers in the output `$_f`. The ctime counts, because programs such as tar set the mtime."""
-_MOVE: Final = rf"""_move() {{
-  _d=${{_f%/}}; _d=${{_d%/*}}/{MARKS}
+_MOVE: Final = r"""_move() {
   [ "$(_find -print -quit)" ] || return 0
-  mkdir -p "$_d" && _find -exec mv --backup=numbered -t "$_d" {{}} + || exit
-  printf 'xos: the unfinished files in %s were moved to %s/\n' "${{_f#./}}" "${{_d#./}}" >&2
-}}"""
-_LIST: Final = r"""_l=; _list() { _own _find -printf '%C@ %p\n' | sort -u; }"""
+  mkdir -p "${_m%/*}/unfinished" && _find -exec mv --backup=numbered -t "${_m%/*}/unfinished" {} + || exit
+  printf 'xos: the unfinished files of %s were moved to %s/unfinished/\n' "${_f#./}" "${_m%/*}" >&2
+}"""
+"""The files go beside the marks, where a later step that searches the outputs does not find them."""
+_LIST: Final = (
+    rf"""_l=; _list() {{ _own _find \( -newer {_OPEN} -printf '%T@ %p\0' -o -printf '%C@ %p\0' \) | tr '\n\0' '?\n' | sort -u; }}"""
+)
+"""Lists the leftovers with the time of their last write. chmod changes the ctime, which therefore counts only if the mtime was set back."""
 _NAME_UNCHANGED: Final = rf"""[ -z "$_l" ] ||
   _l=$({{ printf '%s\n' "$_l"; _list; }} | sort | uniq -d | sed -n '1,{NAMES_MAX}s|^[^ ]* \(\./\)*| |p' | tr -d '\n')
 [ -z "$_l" ] || printf 'xos: a failed attempt has left files in the outputs:%s; %s\n' "$_l" \

@@ -71,6 +71,8 @@ def look(flow: Flow, settings: Mapping[str, Setting], site: Site) -> Survey:
             if declared.setdefault(path, one.step.name) != one.step.name:
                 hint = "if this step only updates the file, name it in its reads, too"
                 raise BadDocument(f"{one.step.makes_place}step {declared[path]} makes {name}, too", hint)
+    for one in steps:
+        one.check_resumes()
     seen = {one.step.name: one.look() for one in steps}
     certain = {one.step.name: {declared[path] for path in one.read_paths if path in declared} - {one.step.name} for one in steps}
     possible = {name: {maker for inputs in (one.common, *one.own) for maker, _ in inputs.makers} for name, one in seen.items()}
@@ -146,20 +148,35 @@ class _StepFiles:
         inputs = Makers(self.step.place)
         for _, name in self._each([*self.step.reads, *(used.name for used in self._revealed.uses if not used.may_be_own)]):
             inputs.add(self._path(name, "*?["), (self.step.name, None))
-        return [wrapper.Output(self._expanded(name), self._is_own(name, inputs)) for name in self.step.makes]
+        return [self._output(name, inputs) for name in self.step.makes]
+
+    def check_resumes(self) -> None:
+        """Refuse a step whose leftovers are to be moved and cannot be told from other files."""
+        if self.step.resumes is False and (shared := next((one.name for one in self._outputs() if not one.is_own), "")):
+            raise BadDocument(
+                f"{self.step.makes_place}step {self.step.name}: resumes = false cannot move the files of {shared}, "
+                "because other tasks write there or the step reads them",
+                "name only the task's own files in makes, as in out/$XOS_INDEX.* or out/*.csv",
+            )
 
     def _path(self, name: str, wildcards: str) -> tuple[Name, ...]:
         start, rest = self._disk.split(name, self._folder, wildcards)
         return (*names_of(start.path), *rest)
 
-    def _is_own(self, output: str, inputs: Makers) -> bool:
-        """Tell whether an output overlaps neither the outputs of another task nor the step's `inputs`."""
+    def _output(self, output: str, inputs: Makers) -> wrapper.Output:
+        """Find out how far an output overlaps the outputs of other tasks and the step's `inputs`."""
+        is_own = True
         for index, name in self._each([output]):
-            path = self._path(name, "*?")
-            is_shared = index is None and self.step.chosen.count > 1
-            if is_shared or any(inputs.find(path)) or set[Part]().union(*self._makers.find(path)) - {(self.step.name, index)}:
-                return False
-        return True
+            path, task = self._path(name, "*?"), {(self.step.name, index)}
+            (read_above, read_below), (made_above, made_below) = inputs.find(path), self._makers.find(path)
+            if (
+                (index is None and self.step.chosen.count > 1)
+                or read_above
+                or any(one[0] == self.step.name for one in made_above - task)
+            ):
+                return wrapper.Output(self._expanded(output))
+            is_own &= not (read_below or (made_above | made_below) - task)
+        return wrapper.Output(self._expanded(output), is_own, is_mostly_own=not is_own)
 
     def _expanded(self, name: str) -> str:
         """Replace `~` and the variables that the job will have, except for the task's index."""

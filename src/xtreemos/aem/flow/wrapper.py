@@ -42,10 +42,14 @@ ARGV_BYTES_MAX = jobspec.ARGV_BYTES_MAX - 8192
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """A name in `makes`. `is_own`: no other task writes the file, and the step does not read it."""
+    """A name in `makes`. `is_own`: no other task writes the file, and the step does not read it.
+
+    `is_mostly_own`: other steps make some of the files in this directory or pattern, or the step reads some.
+    """
 
     name: str
     is_own: bool = False
+    is_mostly_own: bool = False
 
 
 def wrapped(
@@ -54,13 +58,14 @@ def wrapped(
     """Return the arguments of a step's job. The mark of each task is `mark`.INDEX.
 
     A task starts without the own outputs that a lost or failed attempt has created, so a retry appends to no partial result.
-    `rule` applies to the files in its own directories and patterns. Without a rule, the script is that of release 0.5.
+    `rule` applies to its other leftovers, and "keep" and "move" to those outputs too. Without a rule, the script is that of release 0.5.
 
     `xos restart` can revive a kept job after a newer one has made the outputs. A link beside the mark therefore names the latest job,
     and any other job that ends dates the mark back to VOID_S, which makes the task due.
     """
-    searched = _fitting_own(argv, makes, mark)
-    own = [name for name in searched if not re.search(r"[*?]", name)]
+    fitting = _fitting(argv, makes, mark)
+    searched = [one.name for one in fitting]
+    own = [one.name for one in fitting if one.is_own and not re.search(r"[*?]", one.name) and rule not in ("keep", "move")]
     before, after = leftovers.lines(rule) if rule and searched else ([], [])
     lines = [f'_m={shlex.quote(mark)}."$XOS_INDEX"', '[ -d "${_m%/*}" ] || mkdir -p "${_m%/*}" 2>/dev/null']
     if own:
@@ -90,12 +95,12 @@ def wrapped(
     return [*outer, "-c", "\n".join(lines), outer[0], *argv]
 
 
-def _fitting_own(argv: Sequence[str], makes: Sequence[Output], mark: str) -> list[str]:
-    """Return the own outputs, as far as their lines fit into the job's arguments."""
-    own = [one.name for one in makes if one.is_own]
+def _fitting(argv: Sequence[str], makes: Sequence[Output], mark: str) -> list[Output]:
+    """Return the own and mostly own outputs, as far as their lines fit into the job's arguments."""
+    own = [one for one in makes if one.is_own or one.is_mostly_own]
     left_bytes = ARGV_BYTES_MAX - _size_bytes(*argv, mark, *(_quoted(one.name) for one in makes))
-    totals = itertools.accumulate(_size_bytes(_setting_aside(name), _record(name), _quoted(name)) for name in own)
-    return [name for name, total_bytes in zip(own, totals, strict=True) if total_bytes <= left_bytes]
+    totals = itertools.accumulate(_size_bytes(_setting_aside(one.name), _record(one.name), _quoted(one.name)) for one in own)
+    return [one for one, total_bytes in zip(own, totals, strict=True) if total_bytes <= left_bytes]
 
 
 def _size_bytes(*words: str) -> int:
