@@ -670,7 +670,7 @@ class Rollback:
         if not stat.S_ISREG(found.st_mode) or not found.st_size or not self._is_spared(found):
             return False
         self._lines.append(
-            f"{self._said(path)} is not rolled back, because another program has written to it too; "
+            f"{WARNING}{self._said(path)} is not rolled back, because another program has written to it too; "
             f"it may get the job's output since {self._point} a second time"
         )
         return True
