@@ -226,6 +226,12 @@ def _machine_id(folder: Path) -> str:
     return file.read_text()
 
 
+_WITH_SYNC = """for _f in /run/xos/app/overrides /run/xtreemos/app/*/overrides; do
+[ "$(id -u)" = 0 ] || [ ! -x "$_f/sync" ] || PATH=$_f:$PATH
+done; unset _f"""
+"""Gives a login the grid's `sync`, as packaging/profile.sh does on a real node."""
+
+
 def _write_identity(machine: Machine, machine_id: str) -> None:
     """Who this machine is, and nobody to ask for other names: outside the lab there is nothing to reach."""
     for name, text in {
@@ -233,7 +239,7 @@ def _write_identity(machine: Machine, machine_id: str) -> None:
         "hostname": machine.node.name + "\n",
         "resolv.conf": "# no name server: an unknown name is refused at once\n",
         "machine-id": machine_id,
-        "profile.d/xtreemos.sh": f"PATH={search_path()}\nexport PATH\n",  # login shells set PATH anew
+        "profile.d/xtreemos.sh": f"PATH={search_path()}\n{_WITH_SYNC}\nexport PATH\n",  # login shells set PATH anew
     }.items():
         file = Path("/etc") / name
         file.unlink(missing_ok=True)  # it may be a link to somewhere in the host's /run
