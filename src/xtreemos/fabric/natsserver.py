@@ -171,7 +171,7 @@ def write_config(config: ServerConfig, *, running: bool = False) -> None:
     for account, token in config.accounts.items():
         path = config.jwt_dir / f"{account}.jwt"
         # What was pushed while the server ran is newer: putting ours in its place would undo revocations.
-        if _issued_at(path.read_text() if path.exists() else "") < _issued_at(token):
+        if _issued_at(_read(path)) < _issued_at(token):
             _replace(path, token)
     bytes_max = (running and written_bytes_max(config)) or store_bytes_max(config)
     _replace(config.config_file, config_text(replace(config, disk_bytes_max=bytes_max)))
@@ -179,7 +179,7 @@ def write_config(config: ServerConfig, *, running: bool = False) -> None:
 
 def written_bytes_max(config: ServerConfig) -> int:
     """Return how much the server may store by the configuration that it was started with; 0 if it has none."""
-    found = re.search(r"max_file: (\d+)", config.config_file.read_text()) if config.config_file.exists() else None
+    found = re.search(r"max_file: (\d+)", _read(config.config_file))
     return int(found[1]) if found else 0
 
 
@@ -189,12 +189,17 @@ def store_bytes_max(config: ServerConfig) -> int:
     Not less than what it has promised to accounts and streams, or it would refuse them their storage: to the accounts of VOs that were founded by
     an older version, until their next token; and in a cluster, whose members take only streams that fit whole, to each VO its largest one.
     """
-    tokens = [_claims(path.read_text()) for path in config.jwt_dir.glob("*.jwt")]
+    tokens = [_claims(_read(path)) for path in config.jwt_dir.glob("*.jwt")]
     limits = [int((claims.nats.get("limits") or {}).get("disk_storage", 0)) for claims in tokens if claims is not None]
     promised = sum(limit for limit in limits if limit > 0)
     if config.clustered:  # and to one VO that may come; a server that joins has not yet received the account of its VO
         promised = max(promised, STREAM_BYTES_MAX * (1 + max(1, sum(limit != 0 for limit in limits))) + SPARE_BYTES)
     return min(config.disk_bytes_max, max(promised, diskroom.look(config.store_dir, count=True).bytes_max(config.disk_bytes_max)))
+
+
+def _read(path: Path) -> str:
+    """Return the text of a file that may be missing or damaged."""
+    return path.read_text(errors="replace") if path.exists() else ""
 
 
 def _issued_at(token: str) -> int:

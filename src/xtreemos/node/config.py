@@ -214,7 +214,7 @@ def load_node(paths: NodePaths) -> NodeConfig:
             f"this machine is no node yet (no {path})", "found a grid with `xos up`, or join one: xos join TOKEN"
         ) from None
     except UsageError as error:
-        raise UsageError(documents.unusable(str(path), error), "correct it, or restore it from a backup") from error
+        raise UsageError(documents.unusable(str(path), error), "correct it, or remove it so that `xos up` restores its spare copy") from error
     try:
         check_node(config.name)
     except BadName as error:

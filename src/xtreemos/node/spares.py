@@ -88,10 +88,10 @@ _SERVERS: Final = ("fs/*/mrc", "fs/*/standby/*", "fs/*/site-*/mrc", "fs/*/site-*
 FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     "node.json": (SETTINGS, _json),
     "grid.json": (RECORD, _json),
-    "grid.secret": (KEY, lambda path: authority_keys.load_grid(path.parent)),
+    "grid.secret": (KEY, lambda path: authority_keys.load_grid(path.parent).check()),
     "owner.key": (KEY, lambda path: serialization.load_pem_private_key(path.read_bytes(), None)),
     "vo/*/node.secret": (KEY, lambda path: load_credential(path.parent)),
-    "vo/*/issuing.secret": (KEY, lambda path: authority_keys.load_vo(path.parent)),
+    "vo/*/issuing.secret": (KEY, lambda path: authority_keys.IssuingKeys(authority_keys.load_vo(path.parent)).check()),
     "fabric/*.pem": (KEY, _words),
     "fs/*/osd/osd-disk.json": (KEY, _json),
     **{f"{server}/signing.key": (KEY, _signing_key) for server in _SERVERS},

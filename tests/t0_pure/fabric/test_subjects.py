@@ -144,7 +144,7 @@ def test_a_restart_does_not_undo_revocations_that_were_pushed(tmp_path):
     assert stored.read_text() == pushed
     natsserver.write_config(config(tmp_path, accounts={ACCOUNT.public: token(1002)}))
     assert stored.read_text() == token(1002)
-    stored.write_text("damaged")
+    stored.write_bytes(b"damaged \xc1")
     natsserver.write_config(made)
     assert stored.read_text() == made.accounts[ACCOUNT.public]
 

@@ -239,3 +239,14 @@ def test_no_flipped_bit_in_a_database_changes_a_uid_or_stops_the_node(paths, nam
         except Exception as error:  # all are reported together
             failures[at] = repr(error)[:150]
     assert not failures, "\n".join(f"{at}: {error}" for at, error in failures.items())
+
+
+@pytest.mark.parametrize("name", ["vo/x/issuing.secret", "grid.secret"])
+def test_keys_that_another_program_has_partly_overwritten_are_restored_although_their_file_decodes(paths, name):
+    path = paths.private / name
+    sound = path.read_bytes()
+    with path.open("r+b") as file:
+        file.seek(sound.rindex(b"BEGIN PRIVATE KEY") + 30)
+        file.write(b"\xc1" * 16)
+    os.utime(path, (1, 1))
+    assert (len(spares.examine(paths, Moment.COLD_START)), path.read_bytes()) == (1, sound)

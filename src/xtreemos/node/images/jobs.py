@@ -145,7 +145,7 @@ class Images(Component, JobHook):
         in_use = set()
         for key in self._jobs.live:
             with contextlib.suppress(FileNotFoundError):  # it has no image
-                in_use.add((self._node.paths.jobs / key / IMAGE_FILE).read_text())
+                in_use.add((self._node.paths.jobs / key / IMAGE_FILE).read_text(errors="replace"))
         try:
             await peer.call(TRIM, {"in_use": sorted(in_use)})
         except XosError as error:

@@ -24,6 +24,6 @@ def write(folders: Path, running: RunningAttempt) -> None:
 def read(folders: Path, key: str) -> str:
     """Return why an earlier xosd has evicted an attempt; "" if none has."""
     try:
-        return (folders / key / _FILE).read_text()
+        return (folders / key / _FILE).read_text(errors="replace")
     except FileNotFoundError:
         return ""

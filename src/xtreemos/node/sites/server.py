@@ -56,7 +56,7 @@ def keep_running(paths: NodePaths, config: NodeConfig, files: HeadFiles, record:
         issued = issue_server(record.keys.grid, key.public_key(), node=config.name, addresses=(config.address,), now=now)
         write_atomically(server.tls.ca, record.keys.grid.fabric_ca_pem.encode())
         write_atomically(server.tls.cert, issued + key_pem)
-    before = server.config_file.read_text() if server.config_file.exists() else ""
+    before = server.config_file.read_text(errors="replace") if server.config_file.exists() else ""
     is_running = not has_new_keys and "nats-server" in read_pids(str(paths.run))
     write_config(server, running=is_running)
     if not is_running:

@@ -98,6 +98,13 @@ class GridSecrets(Record, frozen=True, kw_only=True):
         public = KeyPair.from_seed(self.system_account_seed).public
         return "" if public == self.system_account_public else public
 
+    def check(self) -> None:
+        """Raise XosError or ValueError unless every key can be loaded."""
+        for seed in (self.operator_seed, self.signing_seed, self.system_account_seed, self.system_user_seed):
+            KeyPair.from_seed(seed)
+        x509.load_der_x509_certificate(self.fabric_ca)
+        _load_ec(self.fabric_ca_key)
+
     def has_ca(self, pem: str) -> bool:
         """Tell whether the CA of a VO document is this grid's; either may have been prolonged since, which leaves the key."""
         ours = x509.load_der_x509_certificate(self.fabric_ca)
@@ -148,6 +155,12 @@ class IssuingKeys:
     def ssh_host_ca(self) -> ed25519.Ed25519PrivateKey:
         """Signs nodes' SSH certificates."""
         return _load_ed25519(self.secrets.ssh_host_ca)
+
+    def check(self) -> None:
+        """Raise XosError or ValueError unless the document verifies and every key can be loaded."""
+        _ = self.trust, self.x509_key, self.ssh_user_ca, self.ssh_host_ca
+        for seed in (self.secrets.nats_account, *self.secrets.nats_roles.values()):
+            KeyPair.from_seed(seed)
 
 
 def found_vo(name: str, now: int, *, fabric_ca: str = "", passphrase: bytes = b"") -> Founding:

@@ -22,7 +22,7 @@ class Boot:
         self._failures = 0
         if file is not None:
             with contextlib.suppress(OSError):  # nothing has failed
-                about, _space, count = file.read_text().partition(" ")
+                about, _space, count = file.read_text(errors="replace").partition(" ")
                 self._failures = int(count) if about == machine and count.isdigit() else 0
 
     @property
