@@ -231,10 +231,10 @@ def test_only_what_both_want_is_agreed():
     assert len(body) == 64
 
 
-@pytest.mark.parametrize(("offered", "wanted"), [(True, True), (True, False), (False, True)])
-def test_syncfs_is_asked_for_where_the_kernel_offers_it(offered, wanted):
-    _, body = replies.negotiate(init(minor=47, flags=InitFlag(offered << 44)), MountOptions(syncfs=wanted))
-    assert replies.INIT.unpack(body)[-3] == (offered and wanted) << 12
+def test_syncfs_is_not_asked_for_because_the_owners_sync_would_wait_for_it():
+    has_syncfs = 1 << 44  # of protocol 7.47
+    _, body = replies.negotiate(init(minor=47, flags=InitFlag(has_syncfs)), MountOptions())
+    assert replies.INIT.unpack(body)[-3] == 0
 
 
 def test_a_newer_kernel_is_answered_with_our_minor_and_an_older_one_with_its_own():

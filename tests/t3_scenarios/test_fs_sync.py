@@ -1,8 +1,7 @@
-"""The `sync` of jobs on real mounts, and the answer to SYNCFS."""
+"""The `sync` of jobs on real mounts, and that of the node's owner."""
 
-import asyncio
 import contextlib
-import errno
+import select
 import shutil
 import subprocess
 
@@ -11,15 +10,11 @@ import pytest
 from instruments.fsgrid import wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
-from kits.mount import PEOPLE, answer, with_mount
-from kits.mrc import run
 from xtreemos.foundation.tools import native
-from xtreemos.xtreemfs.client import syncing
-from xtreemos.xtreemfs.fuse import model as m
-from xtreemos.xtreemfs.fuse.errors import FuseError
 
 pytestmark = on_mounts(timeout_s=180)
 MAPPER = "import mmap, os; m = mmap.mmap(os.open('mapped', os.O_RDWR), 0); m[:] = b'new'; print(); input()"
+SYNCFS = "import ctypes, os; libc = ctypes.CDLL(None); fd = os.open('.', os.O_RDONLY); print(); input(); print(libc.syncfs(fd))"
 INIT = "setsid", "sh", "-c", '"$@"; exit $?', "init"
 OUTSIDE = "@outside"  # a control group that is no job's
 SYNCS = "echo; while read line; do sync -f . 2>/dev/null; echo $?; done"
@@ -127,40 +122,17 @@ def test_the_options_and_exit_codes_are_those_of_the_system(scene):
     assert here.mount.ask("fs.status")["requests"]["IOCTL"] == 2
 
 
-def test_syncfs_takes_no_report_of_a_loss_away(tmp_path):
-    alice = PEOPLE["alice"]
-
-    async def work(ops, _root):
-        syncing.Syncing(ops)
-        ops.client.stakes.blame(alice)
-        for _sync in range(2):
-            with pytest.raises(FuseError) as lost:
-                await ops.syncfs(m.SyncFs(2, 1, alice, alice, 0))
-            assert lost.value.errno == errno.EIO
-
-    run(tmp_path, lambda grid: with_mount(grid, work))
-
-
-def test_syncfs_stores_names_and_never_keeps_the_owner_waiting(tmp_path, monkeypatch):
-    monkeypatch.setattr(syncing, "OWNER_WAIT_S", 0.2)
-    alice = PEOPLE["alice"]
-
-    async def work(ops, root):
-        syncing.Syncing(ops)
-        outbox = ops.client.session_of(root).outbox
-        folder = (await answer(ops.mkdir(m.MkDir(1, root, alice, alice, 0, 0o777, 0, b"first")))).nodeid
-        for number in range(100):
-            await answer(ops.mkdir(m.MkDir(1, folder, alice, alice, 0, 0o777, 0, b"%d" % number)))
-        assert len(outbox.ahead)
-        outbox.settled = asyncio.Event().wait
-        await ops.syncfs(m.SyncFs(2, 1, 1000, 1000, 0))
-        with pytest.raises(FuseError) as late:
-            await ops.syncfs(m.SyncFs(2, 1, 0, 0, 0))
-        assert late.value.errno == errno.ETIMEDOUT
-        del outbox.settled
-        await answer(ops.mkdir(m.MkDir(1, folder, alice, alice, 0, 0o777, 0, b"last")))
-        assert len(outbox.ahead)
-        await ops.syncfs(m.SyncFs(2, 1, alice, alice, 0))
-        assert not len(outbox.ahead)
-
-    run(tmp_path, lambda grid: with_mount(grid, work, ahead=True))
+def test_the_owners_sync_does_not_wait_for_a_stopped_mount_process(scene):
+    """syncfs(2) does to one file system what sync(2) does to all, so this test need not wait for the machine's disks."""
+    here, _there, groups, start = scene
+    groups.sh(here.home, "printf old >mapped")
+    groups.start(here.home, "/usr/bin/python3", "-uc", MAPPER).stdout.readline()
+    ready(start("exec 3>open; echo unsent >&3; echo; read line"))
+    owner = ready(groups.start(here.home, "/usr/bin/python3", "-uc", SYNCFS, job=OUTSIDE))
+    here.mount.pause()
+    try:
+        print(file=owner.stdin, flush=True)
+        assert select.select([owner.stdout], [], [], 20)[0], "syncfs waits"
+        assert owner.stdout.readline() == "0\n"
+    finally:
+        here.mount.resume()

@@ -13,7 +13,7 @@ from kits.mount import PEOPLE, People, answer, with_mount
 from kits.mrc import FILE, run, until
 from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.xtreemfs.client.access import NodeGuard
-from xtreemos.xtreemfs.client.syncing import SYNC_MOUNT, Syncing
+from xtreemos.xtreemfs.client.mount_sync import SYNC_MOUNT, MountSync
 from xtreemos.xtreemfs.directory import guest_vos
 from xtreemos.xtreemfs.directory.guest_vos import Neighbour
 from xtreemos.xtreemfs.directory.interface import State
@@ -235,7 +235,7 @@ def test_a_file_that_a_guest_has_open_is_read_by_members_and_written_no_more_whe
 @pytest.mark.guard
 def test_a_guest_may_sync_through_the_folder_of_volumes_and_cannot_list_it(tmp_path):
     async def look(ops, _root):
-        Syncing(ops)
+        MountSync(ops)
         NodeGuard(ops.client, ops.client.identities, ops)
         top = 1, ROOT_ID, CAROL, CAROL, 0
         with pytest.raises(FuseError):

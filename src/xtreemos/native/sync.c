@@ -1,7 +1,7 @@
 /* The `sync` of jobs and logins. It has the grid's mounts store the user's changes, and then runs the system's own `sync`.
  *
- * The kernel passes sync(2) and syncfs(2) on to a FUSE file system only from protocol 7.47 on, and sync(2) cannot fail. So this
- * program asks by an ioctl (`xtreemfs/client/syncing.py`). `sync FILE` is an fsync, which needs no help. The options are those of
+ * The kernel does not pass sync(2) and syncfs(2) on to these mounts, and sync(2) cannot fail. So this program asks by an
+ * ioctl (`xtreemfs/client/mount_sync.py`). `sync FILE` is an fsync, which needs no help. The options are those of
  * coreutils. They are only read here: the system's program gets them all, and reports the wrong ones.
  */
 #define _GNU_SOURCE

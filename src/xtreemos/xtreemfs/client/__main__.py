@@ -30,9 +30,9 @@ from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.jobs.writers import Writers
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds, watch_recalls, watch_unwritten
+from xtreemos.xtreemfs.client.mount_sync import MountSync
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.priority import keep_priority
-from xtreemos.xtreemfs.client.syncing import Syncing
 from xtreemos.xtreemfs.client.takeover import SessionFile, take_away_dead
 from xtreemos.xtreemfs.client.volumes import VolumeService
 from xtreemos.xtreemfs.client.waiting import Waiting
@@ -219,11 +219,10 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         max_background=4096,  # read-ahead that waits for one server must leave room for that of other files
         congestion_threshold=3072,
         passthrough=client.passthrough.is_wanted,
-        syncfs=not found.read_only,
     )
     operations = Operations(client)
     Fence(operations, place.mountpoint)
-    Syncing(operations)
+    MountSync(operations)
     if found.users and found.control:
         client.stakes.publish(Writers(found.control), all_jobs_as_one=found.all_jobs_as_one)
     jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}

@@ -276,7 +276,7 @@ class NodeGuard(Guard):
         ino, state = self._client.ino_of(request.nodeid), self._client.directory.state
         if ino == VO_ROOT_INO and isinstance(request, m.GetAttr | m.Statx):
             return  # on the way to a volume
-        is_syncing = isinstance(request, m.SyncFs | m.Ioctl) or (isinstance(request, m.Open) and request.flags & os.O_SYNC)
+        is_syncing = isinstance(request, m.Ioctl) or (isinstance(request, m.Open) and request.flags & os.O_SYNC)
         if ino == VO_ROOT_INO and is_syncing:
             return  # `sync` opens the folder of volumes, which the guest still cannot list
         record = state.volume_by_id(volume_of(ino))

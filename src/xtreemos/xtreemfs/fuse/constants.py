@@ -129,7 +129,6 @@ class InitFlag(IntFlag):
     ALLOW_IDMAP = 1 << 40
     OVER_IO_URING = 1 << 41
     REQUEST_TIMEOUT = 1 << 42
-    HAS_SYNCFS = 1 << 44  # 7.47; offered only to a server with CAP_SYS_ADMIN
 
 
 # SETATTR `valid`

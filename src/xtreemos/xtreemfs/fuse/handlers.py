@@ -167,5 +167,5 @@ class Handlers:
         _absent()
 
     def syncfs(self, request: m.SyncFs) -> Answer[None]:
-        """Sent by the kernel only if `MountOptions.syncfs` was agreed on."""
+        """Sent by the kernel on privileged mounts (fuseblk, virtiofs) only."""
         _absent()

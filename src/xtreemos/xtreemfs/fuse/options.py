@@ -83,7 +83,6 @@ class MountOptions:
     no_opendir_support: bool = False
     writeback_cache: bool = False
     passthrough: bool = False
-    syncfs: bool = False  # every sync(2) of the machine then waits for the handler `syncfs`
     max_stack_depth: int = 1  # of file systems under a passthrough; 1: the backing file lies on a plain one
 
     def __post_init__(self) -> None:
@@ -119,7 +118,6 @@ class MountOptions:
             InitFlag.NO_OPENDIR_SUPPORT: self.no_opendir_support,
             InitFlag.WRITEBACK_CACHE: self.writeback_cache,
             InitFlag.PASSTHROUGH: self.passthrough,
-            InitFlag.HAS_SYNCFS: self.syncfs,
             InitFlag.REQUEST_TIMEOUT: self.request_timeout_s > 0,
         }
         always = InitFlag.BIG_WRITES | InitFlag.MAX_PAGES | InitFlag.DONT_MASK | InitFlag.ABORT_ERROR | InitFlag.HAS_IOCTL_DIR

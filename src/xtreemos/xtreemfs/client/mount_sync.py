@@ -1,8 +1,11 @@
-"""Answers `sync` and `syncfs`: makes all changes of the calling user durable, or fails.
+"""Answers the `sync` command of jobs (`native/sync.c`): makes all changes of the calling user durable, or fails.
 
-The request comes as SYNCFS where the kernel offers that, and on all kernels as an ioctl from the `sync` of jobs (`native/sync.c`).
-The ioctl waits for an absent server like any other call. SYNCFS never waits long, because every `sync` of the machine sends it,
-including that of a shutdown. Anybody may call: a user neither waits for the files of others, nor hears of their errors. Root syncs all.
+The request is an ioctl, which waits for an absent server like any other call. Anybody may call: a user neither waits for the
+files of others, nor hears of their errors. Root syncs all.
+
+The mount does not ask the kernel for SYNCFS. sync(2) visits every file system of the machine, in all mount namespaces, and waits
+for that answer without a timeout. A stopped mount process would therefore block the owner's `sync` and shutdown.
+Source: ksys_sync in the kernel's fs/sync.c; fuse_sync_fs and fuse_syncfs_enable in fs/fuse/inode.c.
 
 A job that has lost a change is told so at every call, from the record that also fails the job. For other programs see `user_losses`.
 """
@@ -14,7 +17,6 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Awaitable
 from typing import Final
 
 from xtreemos.foundation.clocks import boot_clock_s
@@ -25,7 +27,6 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import WHOLE
 from xtreemos.xtreemfs.client.jobs.results import ResultSync
 from xtreemos.xtreemfs.client.operations.table import Operations
-from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, within
 from xtreemos.xtreemfs.client.user_losses import Login
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError, SessionEnded
@@ -33,28 +34,16 @@ from xtreemos.xtreemfs.model import volume_of
 
 SYNC_MOUNT: Final = 0x5802
 """_IO('X', 2)"""
-OWNER_WAIT_S: Final = 5.0
-"""The bound of SYNCFS for root and for the other accounts that are no members."""
-MEMBER_WAIT_S: Final = DEADLINE_S
 
 
-class Syncing:
-    """Adds SYNCFS and the ioctl to a mount's operations."""
+class MountSync:
+    """Adds the ioctl to a mount's operations."""
 
     def __init__(self, operations: Operations) -> None:
         self._client = operations.client
-        operations.add({"syncfs": self._syncfs})
-        operations.offer_ioctl(SYNC_MOUNT, self._ioctl)
+        operations.offer_ioctl(SYNC_MOUNT, self._sync)
 
-    def _syncfs(self, q: m.SyncFs) -> Awaitable[None]:
-        is_member = q.uid and not self._client.identities.plain and self._client.identities.name_of("u", q.uid)
-        return within(MEMBER_WAIT_S if is_member else OWNER_WAIT_S, self._sync(q))
-
-    async def _ioctl(self, q: m.Ioctl) -> m.IoctlReply:
-        await self._sync(q)
-        return m.IoctlReply()
-
-    async def _sync(self, q: m.Request) -> None:
+    async def _sync(self, q: m.Ioctl) -> m.IoctlReply:
         """FuseError: a change could not be stored, now or earlier."""
         stakes, asked_s = self._client.stakes, boot_clock_s()
         uid, task, losses = 0 if self._client.identities.plain else q.uid, stakes.task_of(q.pid), stakes.user_losses
@@ -63,10 +52,11 @@ class Syncing:
             has_lost = losses.has_lost(uid, asked_s) or stakes.loss_of(task, _job_began_at(q.pid)) is not None
         else:
             has_lost = losses.has_news(login := _login_of(uid, q.pid))
-            if has_lost and isinstance(q, m.Ioctl):  # sync(2) drops the answer to SYNCFS
+            if has_lost:
                 losses.note_told(login, boot_clock_s())
         if has_lost or not is_stored:
             raise FuseError(errno.EIO)
+        return m.IoctlReply()
 
     async def _store(self, uid: int, task: str) -> bool:
         """Wait until a user's changes are durable or lost. False: a file could not be synced."""
