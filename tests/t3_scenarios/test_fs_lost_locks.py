@@ -1,7 +1,9 @@
 """Programs outside jobs that lose a lock in an outage change nothing any more, and their neighbours continue."""
 
 import contextlib
+import os
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -182,6 +184,30 @@ def test_a_database_in_wal_mode_survives_an_outage_in_the_middle_of_a_commit(sce
     third = ready(groups.start(here.home, *PYTHON, COMMITTER, job=OUTSIDE))
     assert answer(third, "pragma integrity_check") == "ok"
     assert answer(third, "select count(*), min(who) from t") == "20 second"
+
+
+@pytest.mark.parametrize("moment", ["before the loss", "after the loss", "across the loser's end"])
+def test_a_commit_in_wal_mode_outlasts_the_lost_lock_of_another_process_on_its_node(scene, moment):
+    here, there, groups = scene
+    loser = ready(groups.start(here.home, "flock", "other.lock", *PYTHON, COMMITTER, job=OUTSIDE))
+    near, far = (ready(groups.start(node.home, *PYTHON, COMMITTER, job=OUTSIDE)) for node in (here, there))
+    assert answer(far, "insert into t values('far', 0)") == "done"
+    for statement in ("pragma cache_size=10", "begin immediate"):
+        assert answer(near, statement) == "done"
+    steps = ["insert into t values('near', randomblob(500000))", "commit"]
+    if moment == "before the loss":
+        assert [answer(near, steps.pop(0)) for _step in range(2)] == ["done"] * 2
+    with outage(here):
+        groups.sh(there.home, "flock other.lock true")
+    wait_for(lambda: "a lock on inode" in here.mount.text(), "the loss of the lock")
+    for step in steps:
+        assert answer(near, step) == "done"
+        if moment == "across the loser's end" and loser.poll() is None:
+            os.kill(int(Path(f"/proc/{loser.pid}/task/{loser.pid}/children").read_text()), signal.SIGKILL)
+            loser.wait(60)
+    assert answer(far, "insert into t values('far', 0)") == "done"
+    assert answer(far, "select count(*), sum(length(pad)) from t") == "3 500002"
+    assert answer(far, "pragma integrity_check") == "ok"
 
 
 @pytest.mark.parametrize("fault", ["outage", "reboot"])

@@ -156,6 +156,11 @@ class Inode(Attributes):
             if grant.abandoned and grant.epoch != -self.abandoned_epoch:
                 self.abandoned_epoch = grant.epoch
 
+    def is_named(self, suffix: bytes) -> bool:
+        """Tell whether the kernel knows the file by a name with this ending."""
+        known_as = self.kernel.known_as
+        return bool(known_as and known_as[1].endswith(suffix))
+
     def end_abandoned(self) -> None:
         """The file has been examined after its writer's eviction."""
         self.abandoned_epoch = -abs(self.abandoned_epoch)

@@ -7,8 +7,8 @@ that share the lock (`sharers`), until they have closed the locked file:
 - their changes at other MRCs wait while it is uncertain whether the lock still stands.
 
 In both cases, the pages that the holders store through shared mappings are never written back. All mappings of a file on a node
-share their pages, so the stores of other programs into that file are lost too, and reported. The bytes and names that the mount
-had accepted before the outage are the subject of `JobWrites.lost_locks`.
+share their pages, so the stores of other programs into that file are lost too, and reported. For SQLite see `wal_index`. The bytes
+and names that the mount had accepted before the outage are the subject of `JobWrites.lost_locks`.
 """
 
 from __future__ import annotations

@@ -102,6 +102,8 @@ class Handles:
         self.files: dict[int, FileHandle] = {}
         self._fenced: set[FileHandle] = set()
         """The open files that count, and that the ledger has as fenced."""
+        self._dropping: dict[int, asyncio.Task[None]] = {}
+        """By inode: the latest task of `drop_refused`."""
         self._last_handle = client.ledger.generation << 32  # handles given before our time are still in use
 
     def next_handle(self) -> int:
@@ -152,6 +154,24 @@ class Handles:
         Only users who may still write the file count, so nobody can block a file that they could not overwrite anyway.
         """
         return any(handle.inode is inode for handle in self._fenced)
+
+    def drop_refused(self, inode: Inode) -> None:
+        """Have the kernel drop a file's pages, because it still shows stores whose write-back was refused."""
+
+        async def drop() -> None:
+            try:
+                await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
+            finally:
+                if self._dropping.get(inode.ino) is asyncio.current_task():
+                    del self._dropping[inode.ino]
+
+        self._dropping[inode.ino] = asyncio.create_task(drop())
+        self.client.start(self._dropping[inode.ino])
+
+    async def wait_dropped(self, inode: Inode) -> None:
+        """Wait for `drop_refused`. A lock's new holder must not build on stores that are about to vanish."""
+        if (dropping := self._dropping.get(inode.ino)) is not None:
+            await asyncio.wait([dropping])
 
     def check_locks(self, handle: FileHandle) -> None:
         """FuseError(EIO): a file lost a lock while the MRC was away, and must not go on as if it had it. To be asked again after every wait for a lease."""

@@ -114,8 +114,7 @@ class Locks:
 
     def _check_wal_index(self, inode: Inode) -> None:
         """FuseError(EIO): stores into this index would be discarded. SQLite never syncs its index, so only a lock can tell it."""
-        known_as = inode.kernel.known_as
-        if known_as and known_as[1].endswith(wal_index.SUFFIX) and self.handles.has_fenced_mapper(inode):
+        if inode.is_named(wal_index.SUFFIX) and self.handles.has_fenced_mapper(inode):
             raise FuseError(errno.EIO)
 
     async def _take_here(self, place: Place, handle: FileHandle, q: m.Lock, locker: Locker) -> bool:
@@ -140,11 +139,13 @@ class Locks:
         """Wait until a new holder sees the file as the earlier ones have left it."""
         session.note_use()  # a lock lasts only while its session is renewed
         await self.client.recall.caught_up(handle.inode)
+        await self.handles.wait_dropped(handle.inode)
         if handle.append:
             await self.attributes.show_size(session, handle.inode, q)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HEARD_S):
                 await self.client.locks.all_heard(handle.inode.ino)
+        self._check_wal_index(handle.inode)  # the request may have waited through the outage
 
     async def _take_at_server(self, session: Session, handle: FileHandle, q: m.Lock, row: p.LockRow) -> None:
         if not await self._ask(session, q, row):

@@ -7,20 +7,32 @@ their connections. Those would trust the old index, and write over commits that 
 So the mount changes the unused word of the index's header, which then looks as if a writer had crashed while updating it. SQLite
 recovers from that by itself. The other fields must stay, because a transaction under way reads them without checking them.
 
-Source: SQLite's "WAL-mode File Format", section 2.1; walIndexTryHdr and sqlite3WalBeginWriteTransaction in its wal.c.
+The same is done when the mount refuses pages of the index because a process that maps them has lost a lock (`fencing.fence`):
+they may also hold the commits of other processes. No new lock on the index is granted meanwhile. A transaction that still has
+SQLite's write lock excludes all other writers and would overwrite the changed header, so its pages are accepted.
+
+Source: SQLite's "WAL-mode File Format", sections 2.1 and 2.3; walIndexTryHdr and sqlite3WalBeginWriteTransaction in its wal.c.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import Final
 
 from xtreemos.xtreemfs.fuse.model import Buffer
+from xtreemos.xtreemfs.protocol.messages import LockRow
 
 SUFFIX: Final = b"-shm"
+WRITE_LOCK_BYTE: Final = 120
 VERSION: Final = 3007000
 START: Final = struct.Struct("=II")
 """The version and the unused word."""
+
+
+def has_writer(locks: Iterable[LockRow]) -> bool:
+    """Tell whether these POSIX locks of an index include SQLite's write lock."""
+    return any(lock.write and lock.start == WRITE_LOCK_BYTE for lock in locks)
 
 
 def invalidated(start: Buffer) -> bytes | None:
