@@ -142,6 +142,9 @@ class SlowKernel:
     async def invalidate_inode(self, _node, _offset, _length, *, lane):  # the interface
         return True
 
+    def start_requests_of(self, _node):
+        """No request waits for its turn."""
+
 
 def test_nobody_begins_to_write_a_file_while_the_kernel_is_given_its_end_for_readers(tmp_path):
     """His first write would lock that page, and wait for a lease that is called back only when the kernel has the page: for 15 s, then it failed."""

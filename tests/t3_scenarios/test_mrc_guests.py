@@ -223,7 +223,7 @@ def test_a_file_that_a_guest_has_open_is_read_by_members_and_written_no_more_whe
                 await answer(ops.write(m.Write(4, node, 0, 0, 0, made.opened.fh, 0, WRITE_CACHE, 0, os.O_RDWR, memoryview(b"late"))))
             await r.call("mrc.share", messages.ShareVolume(r.who, "vol", "phys", "rw", 0))
             await until(lambda: inode.opened.storers)
-            assert (made.opened.fh, True, CAROL) in inode.opened.openers, "she goes on when it is shared again"
+            assert (True, CAROL) in inode.opened.openers, "she goes on when it is shared again"
             ops.release(m.Release(5, node, CAROL, CAROL, 0, made.opened.fh, os.O_RDWR, 0, 0))
             assert (inode.opened.storers, inode.opened.writers, inode.opened.handles) == (0, 0, 1)
 

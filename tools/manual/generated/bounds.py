@@ -91,8 +91,10 @@ _FILES = {
     ),
     "an extended attribute; all those of a file": "{xtreemfs.model.XATTR_BYTES_MAX}; {xtreemfs.mrc.machine.model.XATTRS_BYTES_MAX}",
     "open files on a node; locked ranges on a node": (
-        "{xtreemfs.client.operations.files.OPEN_FILES_MAX}; {xtreemfs.lease.locks.ROWS_PER_CLIENT_MAX}"
+        "{xtreemfs.client.operations.files.OPEN_FILES_MAX}; {xtreemfs.lease.locks.ROWS_PER_CLIENT_MAX}. "
+        "A member gets up to nine tenths of what the other members leave, and then ENFILE or ENOLCK."
     ),
+    "different files that are being executed on a node": "{xtreemfs.client.operations.open_shares.EXECUTED_MAX}, shared in the same way",
     "written data that a node has not sent yet": (
         "{xtreemfs.client.data.limits.DIRTY_BYTES_MAX}, and about twice as much in an outage. Then writers wait."
     ),

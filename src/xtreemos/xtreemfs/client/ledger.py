@@ -287,6 +287,11 @@ class Ledger:
         """Return rows of (handle, inode, flags of the open, uid that opened it)."""
         return [(row[0], row[1], row[5], row[2]) for row in self._all(_Kind.FILE)]
 
+    def opener(self, fh: int) -> int:
+        """Return the uid that opened a file; 0 if none is noted."""
+        slot = self._slots.get((_Kind.FILE, fh))
+        return int(_ROW.unpack_from(self._memory, slot * _BYTES)[2]) if slot else 0
+
     def locker(self, fh: int) -> int | None:
         """Return the `job_key` of the job that locks through an open file; 0 for another program, None if none is noted."""
         slot = self._slots.get((_Kind.LOCKER, fh))

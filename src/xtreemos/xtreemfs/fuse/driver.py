@@ -3,6 +3,10 @@
 A request whose handler answers at once is answered before the next is read; others become tasks, which an interrupt cancels. Nothing a
 handler does ends the session: errors become errnos, bugs become EIO and one log line. It ends when the kernel says so (unmounted,
 aborted) or `close` is called. One thread, but for notifications.
+
+The kernel has one queue for all users. So while several users are active, or one has used up their share of the outstanding
+requests, the requests are read into a queue for each user, and each turn of the loop starts one of each. Requests with uid 0 never
+wait there: they include the kernel's own releases and write-backs, which later requests rely on.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from xtreemos.foundation.util.shares import Shares, Turns
 from xtreemos.xtreemfs.fuse import constants as c
 from xtreemos.xtreemfs.fuse import device, replies, wire
 from xtreemos.xtreemfs.fuse import model as m
@@ -35,6 +40,7 @@ from xtreemos.xtreemfs.fuse.statistics import Statistics, operation_name
 log = logging.getLogger(__name__)
 
 DRAIN_MAX = 16  # requests answered before the event loop gets a turn
+CONTENDED_S = 0.1  # users take turns for so long after two consecutive requests came from different users
 FULL_BYTES = 1 << 62  # more than ever wait
 STANDSTILL_S = 0.1  # without all answers as the session finishes; then it reads on until they are there
 LOOK_AGAIN_S = 0.5  # after a signal that did not end the caller: another may
@@ -75,7 +81,9 @@ class _Waiting:
     since_s: float
     judge_s: float
     """Loop time of the next verdict."""
-    uid: int = 0
+    uid: int
+    table: Shares[int]
+    """In which it counts."""
     failure: int = 0
     """The errno for which its handler was cancelled."""
 
@@ -83,10 +91,20 @@ class _Waiting:
         name = self.request.name if isinstance(self.request, m.Lookup) else b""
         return SlowRequest(self.opcode, self.pid, self.nodeid, name, self.has_caller, now_s - self.since_s, self.uid)
 
+    def move(self, table: Shares[int]) -> None:
+        """Let it count in another table."""
+        self.table.remove(self.uid)
+        self.table = table
+        table.add(self.uid)
+
     def cancel(self, number: int, now_s: float, message: str | None = None) -> None:
         """Cancel the handler. Its time begins anew, because it may wait again while it cleans up."""
         self.failure, self.since_s, self.judge_s = number, now_s, now_s + JUDGE_AGAIN_S
         self.task.cancel(message)
+
+
+def _payload_bytes(request: m.Request) -> int:
+    return len(request.data) if isinstance(request, m.Write) else 0
 
 
 class Session(Notifications):
@@ -108,10 +126,16 @@ class Session(Notifications):
         self._decoders: dict[int, wire.Decoder] = dict(wire.DECODERS)
         self._routes: dict[int, tuple[Callable[[Any], Any], replies.Encoder]] = {}
         self._waiting: dict[int, _Waiting] = {}  # by unique
-        self._stalled: set[int] = set()  # uniques, a part of _waiting that leaves room for requests about other files
+        self._outstanding = Shares[int](options.outstanding_max)  # by uid, as the next two; each of _waiting counts in one of them
+        self._stalled = Shares[int](options.stalled_max)
+        self._lock_waits = Shares[int](options.lock_waits_max)
         self._stalled_bytes = 0
         self._sweeping: asyncio.TimerHandle | None = None
-        self._lock_waits: set[int] = set()  # uniques, a part of _waiting
+        self._turns = Turns[int, tuple[int, m.Request]]()  # by uid; with the opcode
+        self._queued: dict[int, int] = {}  # unique -> thread, of the requests in _turns
+        self._next_round: asyncio.Handle | None = None
+        self._last_uid = 0
+        self._contended_until_s = 0.0
         self._payload_bytes = 0
         self._paused = False
         self._ready: asyncio.Future[None] = self._loop.create_future()
@@ -161,13 +185,15 @@ class Session(Notifications):
     async def finish(self) -> None:
         """Read no more; return when all that was read is answered, but for a program that waits for a lock."""
         self._count(FULL_BYTES)
-        while busy := [row.task for unique, row in self._waiting.items() if unique not in self._lock_waits]:
+        self._start_queued(lambda _request: True)
+        while busy := [row.task for row in self._waiting.values() if row.table is not self._lock_waits]:
             if stuck := (await asyncio.wait(busy, timeout=STANDSTILL_S))[1]:
                 self._count(-FULL_BYTES)  # they may wait for the kernel, and that for pages to be written back
                 try:
                     await asyncio.wait(stuck)
                 finally:
                     self._count(FULL_BYTES)
+                    self._start_queued(lambda _request: True)
 
     async def close(self) -> None:
         """Stop reading, cancel what is not answered (its callers get EIO), close the descriptor.
@@ -175,6 +201,8 @@ class Session(Notifications):
         If it was the last one and the file system is still mounted, its users see ENOTCONN from then on.
         """
         self._stop()
+        for _opcode, request in self._turns.take_out(lambda _item: True):
+            self._send_error(request.unique, errno.EIO)
         while self._waiting:
             for waiting in list(self._waiting.values()):
                 waiting.task.cancel()
@@ -240,8 +268,7 @@ class Session(Notifications):
             if said != length:
                 raise ProtocolError(f"a message of {length} bytes says {said}")  # answered like a handler's error
             who = unique, nodeid, uid or (gid if gid in self.options.stand_ins else 0), gid, pid
-            route = self._routes.get(opcode)
-            if route is None:
+            if opcode not in self._routes:
                 message = memoryview(self._inbox.message(length))[:length]
                 self._on_control(wire.decode_body(opcode, who, message, (said, length, extensions), self._decoders))
                 return
@@ -249,19 +276,32 @@ class Session(Notifications):
                 request: m.Request = wire.write(who, self._inbox.head, self._inbox.written(length))
             else:
                 request = self._decoders[opcode](who, self._inbox.message(length), length - 8 * extensions, length)
-            if opcode == Op.SETLKW and len(self._lock_waits) >= self.options.lock_waits_max:
-                raise FuseError(errno.ENOLCK)
-            answer = route[0](request)
-            if hasattr(answer, "__await__"):
-                self._spawn(opcode, request, answer, route[1])
-                return
-            body = route[1](answer, request)
         except FuseError as error:
             self._send_error(unique, error.errno)
         except BaseException:  # noqa: BLE001  # a file system's bug must not end the mount; _bug logs it
             self._bug(opcode, unique)
         else:
-            self._send(unique, body)
+            if request.uid and self._must_queue(request.uid):
+                self._queue(opcode, request)
+            else:
+                self._start(opcode, request)
+
+    def _start(self, opcode: int, request: m.Request) -> None:
+        handler, encode = self._routes[opcode]
+        try:
+            if opcode == Op.SETLKW and not self._lock_waits.has_room(request.uid):
+                raise FuseError(errno.ENOLCK)
+            answer = handler(request)
+            if hasattr(answer, "__await__"):
+                self._spawn(opcode, request, answer, encode)
+                return
+            body = encode(answer, request)
+        except FuseError as error:
+            self._send_error(request.unique, error.errno)
+        except BaseException:  # noqa: BLE001  # a file system's bug must not end the mount; _bug logs it
+            self._bug(opcode, request.unique)
+        else:
+            self._send(request.unique, body)
 
     def _on_control(self, request: m.Request) -> None:
         """Deal with what no handler answers."""
@@ -312,6 +352,9 @@ class Session(Notifications):
         The kernel gives an interrupt to whoever reads next, so with clones it may be another's: `stray_interrupt` hears of that.
         """
         waiting = self._waiting.get(unique)
+        if unique in self._queued:  # its handler runs in any case, because a close has to release locks
+            self._loop.call_later(LOOK_AGAIN_S, self.interrupt, unique)
+            return True
         if waiting is None:
             return False  # answered meanwhile, or a clone's: one reader reads in order, so it is not still to come
         if waiting.opcode != Op.SETLKW and not self.options.gives_up(waiting.pid):
@@ -328,22 +371,54 @@ class Session(Notifications):
             waiting.cancel(number, now_s, OVERDUE)
         return [waiting.task for waiting in found]
 
+    # users in turn
+
+    def _must_queue(self, uid: int) -> bool:
+        if uid != self._last_uid:
+            self._contended_until_s = self._loop.time() + CONTENDED_S if self._last_uid else 0.0
+            self._last_uid = uid
+        return bool(self._queued) or self._loop.time() < self._contended_until_s or not self._outstanding.has_room(uid)
+
+    def _queue(self, opcode: int, request: m.Request) -> None:
+        self._turns.add(request.uid, (opcode, request))
+        self._queued[request.unique] = request.pid
+        self._count(_payload_bytes(request))
+
+    def _round(self) -> None:
+        self._next_round = None
+        if not self._ended.is_set():
+            for opcode, request in self._turns.round(self._outstanding.has_room):
+                self._dequeue(opcode, request)
+
+    def _dequeue(self, opcode: int, request: m.Request) -> None:
+        del self._queued[request.unique]
+        self._start(opcode, request)
+        self._count(-_payload_bytes(request))
+
+    def _start_queued(self, is_wanted: Callable[[m.Request], bool]) -> None:
+        for opcode, request in self._turns.take_out(lambda item: is_wanted(item[1])):
+            self._dequeue(opcode, request)
+
+    def start_requests_of(self, nodeid: int) -> None:
+        """Call the handlers of an inode's requests that have been read, and wait for their user's turn."""
+        self._start_queued(lambda request: request.nodeid == nodeid)
+
     # handlers that take their time
 
     def _spawn(self, opcode: int, request: m.Request, answer: Awaitable[Any], encode: replies.Encoder | None) -> None:
         task = asyncio.ensure_future(Contained(answer) if asyncio.iscoroutine(answer) else answer, loop=self._loop)
         self._deferred[opcode] += 1
-        payload = len(request.data) if isinstance(request, m.Write) else 0
+        payload = _payload_bytes(request)
         is_write_back = isinstance(request, m.Write) and request.write_flags & c.WRITE_CACHE
         has_caller, now_s = not is_write_back and opcode not in _WITHOUT_CALLER, self._loop.time()
         kept = None if payload else request  # a write's request holds its slot, and its encoder does not look at it
+        table = self._lock_waits if opcode == Op.SETLKW else self._outstanding
+        table.add(request.uid)
         self._waiting[request.unique] = _Waiting(
-            task, opcode, request.pid, encode, kept, payload, request.nodeid, has_caller, now_s, now_s + SWEEP_S, request.uid
+            task, opcode, request.pid, encode, kept, payload, request.nodeid, has_caller, now_s, now_s + SWEEP_S, request.uid, table
         )
         if self._sweeping is None and self.options.verdict is not None:
             self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, self.options.verdict)
-        if opcode == Op.SETLKW:
-            self._lock_waits.add(request.unique)
         task.add_done_callback(functools.partial(self._on_done, request.unique))
         self._count(payload)
 
@@ -351,22 +426,23 @@ class Session(Notifications):
         """End the slow requests that the file system gives up, and keep the others from filling the bounds."""
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, verdict) if self._waiting else None
         now_s = self._loop.time()
-        for unique, waiting in [row for row in self._waiting.items() if row[1].judge_s <= now_s]:
+        for waiting in [row for row in self._waiting.values() if row.judge_s <= now_s]:
             waiting.judge_s = now_s + max(JUDGE_AGAIN_S, min(now_s - waiting.since_s, len(self._waiting) / VERDICTS_PER_S))
             if number := verdict(waiting.as_slow(now_s)):
                 waiting.cancel(number, now_s, OVERDUE)
-            elif now_s - waiting.since_s >= JUDGE_AGAIN_S and waiting.opcode != Op.SETLKW and unique not in self._stalled:
-                self._stalled.add(unique)
+            elif now_s - waiting.since_s >= JUDGE_AGAIN_S and waiting.table is self._outstanding and self._stalled.has_room(waiting.uid):
+                waiting.move(self._stalled)
                 self._stalled_bytes += waiting.payload_bytes
         self._count(0)
 
     def _count(self, payload_bytes: int) -> None:
-        """Requests wait, or no longer, with so many bytes more: read as long as there is room."""
+        """Requests wait, or no longer, with so many bytes more: read, and start queued ones, as long as there is room."""
         self._payload_bytes += payload_bytes
         options = self.options
-        outstanding = len(self._waiting) - len(self._lock_waits) - min(len(self._stalled), options.stalled_max)
+        if self._queued and self._next_round is None and any(map(self._outstanding.has_room, self._turns.members())):
+            self._next_round = self._loop.call_soon(self._round)
         counted_bytes = self._payload_bytes - min(self._stalled_bytes, options.stalled_bytes_max)
-        is_full = outstanding >= options.outstanding_max or counted_bytes >= options.payload_bytes_max
+        is_full = self._outstanding.total >= options.outstanding_max or counted_bytes >= options.payload_bytes_max
         if is_full != self._paused and not self._ended.is_set():
             self._paused = is_full
             if is_full:
@@ -376,9 +452,8 @@ class Session(Notifications):
 
     def _on_done(self, unique: int, task: asyncio.Future[Any]) -> None:
         waiting = self._waiting.pop(unique)
-        self._lock_waits.discard(unique)
-        if unique in self._stalled:
-            self._stalled.remove(unique)
+        waiting.table.remove(waiting.uid)
+        if waiting.table is self._stalled:
             self._stalled_bytes -= waiting.payload_bytes
         self._answer(unique, waiting, task)  # after the end it only looks at the result
         self._count(-waiting.payload_bytes)
@@ -480,9 +555,9 @@ class Session(Notifications):
             deferred={operation_name(op): count for op, count in sorted(self._deferred.items())},
             errors={errno.errorcode.get(number, str(number)): count for number, count in sorted(self._errors.items())},
             bugs=self._bugs,
-            outstanding=len(self._waiting) - len(self._lock_waits),
-            lock_waits=len(self._lock_waits),
-            askers=tuple(sorted({row.pid for row in self._waiting.values()})),
+            outstanding=self._outstanding.total + self._stalled.total + len(self._queued),
+            lock_waits=self._lock_waits.total,
+            askers=tuple(sorted({*self._queued.values(), *(row.pid for row in self._waiting.values())})),
             payload_bytes=self._payload_bytes,
             paused=self._paused,
             extra_slots=self.slots.extra,

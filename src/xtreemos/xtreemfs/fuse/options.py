@@ -49,14 +49,14 @@ class MountOptions:
     max_read_bytes: int = 0  # 0: as large as max_write
     max_readahead_bytes: int = 1 << 20
     time_granularity_ns: int = 1
-    # bounds
+    # bounds; each user has a share of the three counts of requests (`foundation.util.shares`)
     max_background: int = 64  # readahead, write-back and asynchronous direct requests in flight, kept by the kernel
     congestion_threshold: int = 48  # from here on the kernel thinks twice about readahead
     outstanding_max: int = 1024  # requests whose handlers have not answered; beyond it nothing is read
     payload_bytes_max: int = 64 << 20  # of WRITEs in handlers; beyond it nothing is read
     stalled_max: int = 16384  # so many requests that have waited for a second are exempt from these two bounds
     stalled_bytes_max: int = 1 << 30  # if their WRITEs have no more than so many bytes
-    lock_waits_max: int = 4096  # blocked SETLKW; more are refused with ENOLCK; not counted as outstanding
+    lock_waits_max: int = 3072  # blocked SETLKW, else ENOLCK; with the outstanding ones they fit `rpc.CALLS_MAX` of one server
     notify_queue_max: int = 1024  # notifications that wait for the kernel
     notify_threads: int = 4  # notifications of one inode keep their order, of different ones need not
     request_timeout_s: int = 0  # the kernel aborts the connection when a request takes longer; 0: never

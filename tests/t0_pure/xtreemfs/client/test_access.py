@@ -293,13 +293,14 @@ def test_what_a_suspended_user_owns_goes_from_the_kernel_also_after_the_accounts
 
 def test_what_a_suspended_user_has_open_counts_for_nothing_until_they_are_back(scene, monkeypatch):
     inode, told = _Inode(ino=THEIRS, opened=Opened()), []
-    inode.opened.openers = ((1, True, BOB), (2, False, ALICE))
+    for fh, uid in ((1, BOB), (2, ALICE)):
+        inode.opened.count(fh, 1, writes=uid == BOB, stores=False, maps=False, uid=uid)
     scene.ops.handles.files = {fh: SimpleNamespace(uid=uid, inode=inode, writes=fh == 1) for fh, uid in ((1, BOB), (2, ALICE))}
     scene.ops.handles.let_count = lambda fh, _handle, counts: told.append((fh, counts))
     for withdrawn in (["bob"], []):
         monkeypatch.setattr(People, "withdrawn", withdrawn)
         scene.gate.look()
-    assert (inode.opened.openers, told) == (((2, False, ALICE),), [(1, False), (1, True)])
+    assert (inode.opened.openers, told) == (((False, ALICE),), [(1, False), (1, True)])
     assert THEIRS not in scene.forgotten
 
 

@@ -13,8 +13,8 @@ import threading
 import pytest
 
 from kits.fuse import kernel
+from xtreemos.xtreemfs.fuse import driver, replies
 from xtreemos.xtreemfs.fuse import model as m
-from xtreemos.xtreemfs.fuse import replies
 from xtreemos.xtreemfs.fuse.constants import InitFlag, Op
 from xtreemos.xtreemfs.fuse.driver import Session
 from xtreemos.xtreemfs.fuse.errors import FuseError, ProtocolError, SessionEnded
@@ -34,9 +34,9 @@ class Kernel:
         self._socket = theirs
         self._uniques = iter(range(2, 1 << 30, 2))
 
-    async def ask(self, op: Op, kind: type[m.Request], *fields, nodeid: int = 1, pid: int = 9) -> int:
+    async def ask(self, op: Op, kind: type[m.Request], *fields, nodeid: int = 1, pid: int = 9, uid: int = 1000) -> int:
         unique = next(self._uniques)
-        await self.send(kernel.encode(op, kind(unique, nodeid, 1000, 1000, pid, *fields)))
+        await self.send(kernel.encode(op, kind(unique, nodeid, uid, 1000, pid, *fields)))
         return unique
 
     async def send(self, raw: bytes) -> None:
@@ -405,6 +405,83 @@ def test_locks_that_are_waited_for_do_not_stop_the_reading_and_have_a_bound_of_t
             assert await fake.answered(*lock) == (errno.ENOLCK, b"")
             slow.go.set()
             assert {(await fake.hear())[0] for _ in range(5)} == waiting
+
+    run(scenario())
+
+
+def test_a_user_with_too_many_lock_waits_is_refused_and_another_may_still_wait():
+    lock = (Op.SETLKW, m.Lock, 1, 7, 0, 10, 1, 9, False, True)
+
+    async def scenario():
+        slow = Slow()
+        async with session_of(slow, lock_waits_max=10) as (_session, fake):
+            waiting = {await fake.ask(*lock) for _ in range(9)}
+            assert await fake.answered(*lock) == (errno.ENOLCK, b"")
+            waiting.add(await fake.ask(*lock, uid=2000))
+            assert await fake.is_silent()
+            slow.go.set()
+            assert {(await fake.hear())[:2] for _ in range(10)} == {(unique, 0) for unique in waiting}
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("stalled_max", "started"), [(0, 9), (10, 18)])
+def test_requests_beyond_a_users_share_wait_in_their_order_while_other_users_are_served(monkeypatch, stalled_max, started):
+    monkeypatch.setattr(driver, "JUDGE_AGAIN_S", 0.0)
+
+    async def scenario():
+        slow = Slow()
+        async with session_of(slow, outstanding_max=10, stalled_max=stalled_max, verdict=lambda _slow: 0) as (session, fake):
+            flood = [await fake.ask(*READ) for _ in range(30)]
+            while len(slow.seen) < started:
+                await asyncio.sleep(0.01)
+            for uid in (2000, 0):
+                other = await fake.ask(*GETATTR, uid=uid)
+                assert (await fake.hear())[:2] == (other, 0)
+            assert (len(slow.seen), session.statistics().outstanding) == (started, 30)
+            slow.go.set()
+            assert {(await fake.hear())[:2] for _ in flood} == {(unique, 0) for unique in flood}
+            assert [request.unique for request in slow.seen] == flood
+
+    run(scenario())
+
+
+def test_a_users_request_overtakes_the_flood_of_another(monkeypatch):
+    monkeypatch.setattr(driver, "CONTENDED_S", WAIT_S)
+
+    async def scenario():
+        async with session_of(Slow()) as (_session, fake):
+            await fake.ask(*GETATTR, uid=2000)
+            flood = [await fake.ask(*GETATTR) for _ in range(100)]
+            last = await fake.ask(*GETATTR, uid=2000)
+            answers = [(await fake.hear())[0] for _ in range(102)]
+            assert answers.index(last) < 20
+            assert [unique for unique in answers if unique in flood] == flood
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("occasion", ["recall", "hand-over", "close", "interrupt"])
+def test_no_queued_request_is_forgotten(occasion):
+    async def scenario():
+        slow = Slow()
+        async with session_of(slow, outstanding_max=10) as (session, fake):
+            flood = [await fake.ask(*READ) for _ in range(9)]
+            queued = await (fake.ask(*READ) if occasion == "interrupt" else fake.ask(*GETATTR, nodeid=7))
+            assert await fake.is_silent()
+            if occasion == "recall":
+                session.start_requests_of(7)
+            elif occasion == "interrupt":
+                assert all(map(session.interrupt, (queued, flood[0])))
+                assert (await fake.hear())[:2] == (flood[0], errno.EINTR)
+            ending = [
+                asyncio.ensure_future(end())
+                for name, end in (("hand-over", session.finish), ("close", session.close))
+                if name == occasion
+            ]
+            assert (await fake.hear())[:2] == (queued, {"close": errno.EIO, "interrupt": errno.EINTR}.get(occasion, 0))
+            slow.go.set()
+            await asyncio.gather(*ending)
 
     run(scenario())
 

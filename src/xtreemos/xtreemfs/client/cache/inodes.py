@@ -25,18 +25,20 @@ from xtreemos.xtreemfs.protocol.messages import Grant, Update
 
 INODES_MAX: Final = 60_000  # 3 to 4 KiB each, 6 KiB if they were open; more only while the kernel or open files hold them
 NAME_ROWS_MAX: Final = 1_000_000  # in all directories together, by `FolderNames.weight`; about 130 bytes each
+Opener = tuple[bool, int]
+"""Whether a file was opened for writing, and by which local uid."""
 
 
 class Opened:
     """Who has an inode open here. Only the methods here assign the fields."""
 
     __slots__ = (
+        "_counted",
         "appended",
         "handles",
         "has_other_writers",
         "leased_for",
         "mappers",
-        "openers",
         "storers",
         "syncer",
         "writer",
@@ -47,8 +49,8 @@ class Opened:
         self.handles = self.writers = self.storers = self.mappers = 0
         """How many there are; how many were opened for writing; by how many of those programs change the kernel's pages (all but O_WRONLY | O_APPEND); and by how
         many of those perhaps without asking, by a mapping (O_RDWR)."""
-        self.openers: tuple[tuple[int, bool, int], ...] = ()
-        """Rows of (handle, whether it writes, local uid that opened it)."""
+        self._counted: dict[Opener, set[int]] = {}
+        """The handles of each opener; the opener of the latest handle comes last."""
         self.writer: int | None = None
         """The local uid that opened it for writing last. What it has left unsynced is still its business when the file is closed."""
         self.has_other_writers = False
@@ -75,10 +77,13 @@ class Opened:
 
     def count(self, fh: int, change: int, *, writes: bool, stores: bool, maps: bool, uid: int | None) -> None:
         """Let a handle count as one by which its opener (None: nobody in the VO) uses the file (`change` 1), or no more (-1)."""
-        if self.openers:
-            self.openers = tuple([row for row in self.openers if row[0] != fh])
+        for opener, handles in list(self._counted.items()):
+            handles.discard(fh)
+            if not handles:
+                del self._counted[opener]
         if uid is not None:
-            self.openers += ((fh, writes, uid),)
+            self._counted[writes, uid] = handles = self._counted.pop((writes, uid), set())
+            handles.add(fh)
             if writes:
                 self.has_other_writers |= self.writer not in (None, uid)
                 self.writer = uid
@@ -86,10 +91,19 @@ class Opened:
         self.storers += change * stores
         self.mappers += change * maps
 
-    def askers(self, *, by_program: bool) -> tuple[tuple[int, bool, int], ...]:
+    @property
+    def openers(self) -> tuple[Opener, ...]:
+        """The users whose handles count, each at most once for reading and once for writing."""
+        return tuple(self._counted)
+
+    def writing_handles(self) -> Iterator[int]:
+        """Yield the handles that count, and are open for writing."""
+        return (fh for (writes, _uid), handles in self._counted.items() if writes for fh in handles)
+
+    def askers(self, *, by_program: bool) -> tuple[Opener, ...]:
         """Return on whose behalf the MRC may be asked, as `openers`. For what the mount does by itself that is the last writer, too: root is nobody in the VO."""
         last = self.syncer if self.writer is None else self.writer
-        return self.openers if by_program or last is None else ((0, True, last), *self.openers)
+        return self.openers if by_program or last is None else ((True, last), *self.openers)
 
     def may_be_written_by(self, uid: int) -> bool:
         """Tell whether a user may have written the file through this mount."""
@@ -101,7 +115,7 @@ class Opened:
 
     def disown(self, handles: set[int]) -> None:
         """Nothing is asked for any more on behalf of the openers of these."""
-        self.openers = tuple(row for row in self.openers if row[0] not in handles)
+        self._counted = {opener: rest for opener, own in self._counted.items() if (rest := own - handles)}
 
     def note_append(self) -> None:
         """A program adds to the end."""

@@ -248,7 +248,7 @@ class UndoRecorder:
         segment.recording.changed(inode.ino, found_ns, inode.mtime_ns)
 
     def _foreign_mappers(self, segment: Segment, inode: Inode) -> set[int]:
-        return {fh for fh, _writes, _uid in inode.opened.openers if self._is_foreign_mapper(fh, segment.followed.line)}
+        return {fh for fh in inode.opened.writing_handles() if self._is_foreign_mapper(fh, segment.followed.line)}
 
     def _is_foreign_mapper(self, fh: int, line: str) -> bool:
         """Tell whether a handle allows stores into a mapping, and is known to belong to no part or attempt of a line's job."""

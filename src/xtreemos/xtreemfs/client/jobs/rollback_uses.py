@@ -97,7 +97,7 @@ class Uses:
         rows = set()
         for one in references:
             inode = known[one.ino]
-            if inode.attr.is_file and all(uid != one.uid for _handle, _writes, uid in inode.opened.openers):
+            if inode.attr.is_file and all(uid != one.uid for _writes, uid in inode.opened.openers):
                 continue  # it is a file of another mount
             may_write = inode.mode & 0o022 or one.uid == client.sessions[mrc].principals.local("u", inode.attr.uid)
             job = client.stakes.helpers.get(one.pid, one.job)

@@ -97,6 +97,9 @@ class Locks:
         session = self.client.session_of(ino)
         row = _row(ino, q)
         place = Place(session, ino, row.kind)
+        book = self.client.locks
+        if not book.has_room(session.mrc, row, q.fh, unlocks=q.type == fcntl.F_UNLCK):
+            raise FuseError(errno.ENOLCK)
         if q.type == fcntl.F_UNLCK:
             await self._give_back(place, row, q.fh)
             return
@@ -108,7 +111,7 @@ class Locks:
         locker = self._locker(q)
         if self._lenders_of(q.pid) is None and await self._take_here(place, handle, q, locker):
             return
-        with self.client.delegations.at_server(place):
+        with self.client.delegations.at_server(place), book.shares.holding(book.charged(row, q.fh)):
             await self._take_at_server(session, handle, q, row)
             self.client.delegations.note_grant(place, row, locker)
 

@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Collection, Iterable
 from typing import Literal
 
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.xtreemfs.client.ledger import Ledger
+from xtreemos.xtreemfs.lease.locks import ROWS_PER_CLIENT_MAX
 from xtreemos.xtreemfs.lease.spans import Change, Spans
 from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.protocol.messages import LockRow
@@ -20,6 +22,10 @@ class LockBook:
     def __init__(self, ledger: Ledger) -> None:
         """Make it empty; what changes is noted in the ledger, too."""
         self._ledger = ledger
+        self.shares = Shares[int](ROWS_PER_CLIENT_MAX)
+        """The locked ranges by local uid, and one for each request that is at an MRC."""
+        self._charged: dict[tuple[int, Kind, int], int] = {}
+        """(inode, kind, owner) -> the uid whose share its ranges count against: the opener of the file of its first lock."""
         self._count = 0
         self._through: dict[tuple[int, Kind, int], int] = {}
         """(inode, kind, owner) -> the handle by which it last asked for a lock, if it has any: closing that one ends what it has."""
@@ -113,8 +119,23 @@ class LockBook:
         """
         return {(kind, owner) for kind, owner in owners if self._through.get((ino, kind, owner)) == fh}
 
+    def charged(self, row: LockRow, fh: int) -> int:
+        """Return the uid whose share a lock counts against."""
+        return self._charged.get((row.ino, row.kind, row.owner), self._ledger.opener(fh))
+
+    def has_room(self, mrc: str, row: LockRow, fh: int, *, unlocks: bool) -> bool:
+        """Tell whether a user's share allows a request. An unlock needs room too if it splits a range."""
+        if self.shares.has_room(self.charged(row, fh)):
+            return True
+        file, owner = self._files.get((mrc, row.ino, row.kind)) or Spans(), (mrc, row.owner)
+        change = (
+            file.removing(owner, row.start, row.end) if unlocks else file.adding(owner, (row.start, row.end, row.write, row.pid))
+        )
+        return change.growth <= 0
+
     def add(self, mrc: str, row: LockRow, fh: int) -> None:
         """A lock was got through an open file."""
+        self._charged[row.ino, row.kind, row.owner] = self.charged(row, fh)
         self._through[row.ino, row.kind, row.owner] = fh
         file = self._files.setdefault((mrc, row.ino, row.kind), Spans())
         self._change(file, row.ino, row.kind, file.adding((mrc, row.owner), (row.start, row.end, row.write, row.pid)))
@@ -133,7 +154,7 @@ class LockBook:
         file = self._files[mrc, ino, kind]
         self._change(file, ino, kind, file.removing((mrc, owner), start, end))
         if not self.has(mrc, ino, kind, owner):
-            del self._through[ino, kind, owner]
+            del self._through[ino, kind, owner], self._charged[ino, kind, owner]
         if not file.by_owner:
             del self._files[mrc, ino, kind]
 
@@ -143,6 +164,7 @@ class LockBook:
         before = file.by_owner.get(change.owner, [])[change.start : change.end]
         file.apply(change)
         self._count += change.growth
+        self.shares.add(self._charged[ino, kind, owner], change.growth)
         old, new = ([LockRow(ino, kind, owner, *span) for span in spans] for spans in (before, change.spans))
         self._ledger.change_locks(self._through[ino, kind, owner], old, new)
 

@@ -153,6 +153,7 @@ class Recall:
                     await self._pages.drop(inode, spans)
                 for _turn in range(2):  # of the loop: then it has read what the kernel had sent before it dropped them
                     await asyncio.sleep(0)
+                    kernel.start_requests_of(self._core.node_of(ino))
             inode.kernel.catch_up(taken)
         except SessionEnded:
             return

@@ -98,18 +98,18 @@ class Op:
         return q.offset, q.offset + len(q.data)
 
 
-def asker(openers: Iterable[tuple[int, bool, int]], request: Request | None, level: Level) -> Request | None:
+def asker(openers: Iterable[tuple[bool, int]], request: Request | None, level: Level) -> Request | None:
     """Return on whose behalf to ask for what an open file needs at this level: the asker's, who has opened it so, else that of a user who has.
 
     A program may have the file from another user's, and the kernel writes mapped pages back as nobody. The MRC goes by the opener, as with NFS.
-    `openers`: rows of (handle, whether for writing, local uid).
+    `openers`: rows of (whether for writing, local uid).
     """
-    uid, uids = request.uid if request is not None else 0, [uid for _fh, writes, uid in openers if writes or level < Level.WRITE]
+    uid, uids = request.uid if request is not None else 0, [uid for writes, uid in openers if writes or level < Level.WRITE]
     return request if not uids or uid in uids else Request(0, 0, uids[-1], uids[-1], 0)
 
 
 async def asked_as(
-    openers: Iterable[tuple[int, bool, int]], request: Request | None, level: Level, ask: Callable[[Request | None], Awaitable[T]]
+    openers: Iterable[tuple[bool, int]], request: Request | None, level: Level, ask: Callable[[Request | None], Awaitable[T]]
 ) -> T:
     """Call `ask` on behalf of the asker; if that is refused, of the file's opener (see `asker`), at once if it is to be written."""
     opener = asker(openers, request, level)

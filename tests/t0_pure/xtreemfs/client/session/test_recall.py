@@ -40,6 +40,9 @@ class Kernel:
     async def invalidate_inode(self, _node: int, _offset: int, _length: int, *, lane: int) -> bool:  # the interface
         return await self.dropped.wait()
 
+    def start_requests_of(self, _node: int) -> None:
+        """No request waits for its turn."""
+
 
 @pytest.mark.parametrize("span", [(0, 8), (0, 4096)], ids=["write at its beginning", "read"])
 def test_a_request_for_a_page_of_which_other_bytes_were_served_is_served_too_while_that_page_is_dropped(span):
