@@ -16,4 +16,4 @@ def test_a_job_that_has_migrated_gets_no_connection_before_its_end_is_reported(m
     assert node.names("demo") == ["wiki"]
     job.is_leaving = True
     assert node.names("demo") == []
-    assert not asyncio.run(node.carry(None, job.key, None, ("127.0.0.1", 1)))
+    assert not asyncio.run(node.carry(None, job.key, None, ("127.0.0.1", 1), member=("demo", "alice")))

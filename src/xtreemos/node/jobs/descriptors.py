@@ -20,6 +20,7 @@ from collections.abc import Iterable, Mapping
 from xtreemos.errors import PermissionRefused, TryLater, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.ipc.untrusted_sockets import discard
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.node.volumes.mount_threads import in_mount_thread
 from xtreemos.vo.pki.admission import Gated
 
@@ -93,7 +94,9 @@ class Deposits:
     def __init__(self, vos: Mapping[str, Gated]) -> None:
         """`vos`: those of the moment, for the audit."""
         self._vos = vos
-        self._held: dict[str, tuple[int, ...]] = {}
+        self._held: dict[str, tuple[int | None, tuple[int, ...]]] = {}
+        """By ticket: the caller's uid, and the descriptors."""
+        self._shares = Shares[int | None](TICKETS_MAX)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table of the socket that anybody on this machine may use."""
@@ -103,16 +106,19 @@ class Deposits:
         """`fds.deposit {vo}` of any process of the machine: `{ticket}` for the three descriptors of the call. `run.start` takes it once, within 10 s."""
         if len(call.fds) != STDIO:
             raise UsageError("three descriptors are due")
-        why = await in_mount_thread(_first_beyond, call.fds)  # a file system may be slow to answer
+        uid = call.caller.uid
+        if not self._shares.has_room(uid):
+            raise TryLater("too many programs start at once", "try again")
+        with self._shares.holding(uid):  # a file system may be slow to answer, and all members need these threads
+            why = await in_mount_thread(_first_beyond, call.fds)
         if why:
             vo = self._vos.get(str(call.params.get("vo")))
             if vo is not None:
                 vo.admission.refuse(str(call.caller), "fds.deposit", why)
             raise NoStream(why)
-        if len(self._held) >= TICKETS_MAX:
-            raise TryLater("too many programs start at once", "try again")
         ticket = secrets.token_hex(16)
-        self._held[ticket] = tuple(os.dup(fd) for fd in call.fds)
+        self._held[ticket] = uid, tuple(os.dup(fd) for fd in call.fds)
+        self._shares.add(uid)
         asyncio.get_running_loop().call_later(TICKET_S, self._expire, ticket)
         return {"ticket": ticket}
 
@@ -122,10 +128,12 @@ class Deposits:
         Raises:
             BadTicket: never given, used before, or expired.
         """
-        held = self._held.pop(ticket, None)
-        if held is None:
+        if ticket not in self._held:
             raise BadTicket("the descriptors of this start are not here (any more)", "try again")
-        return held
+        uid, fds = self._held.pop(ticket)
+        self._shares.remove(uid)
+        return fds
 
     def _expire(self, ticket: str) -> None:
-        discard(self._held.pop(ticket, ()))
+        if ticket in self._held:
+            discard(self.take(ticket))

@@ -17,6 +17,7 @@ from xtreemos.foundation.ipc.listener import accept_each
 from xtreemos.foundation.linux import tcptable
 from xtreemos.foundation.network.netsockets import tcp_socket_in, tcp_table
 from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.address.relay import Allowance, carry
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ def plan(tables: dict[Network, str], targets: Sequence[Network]) -> list[Mirror]
 
 def may_grow(own: int, total: int) -> bool:
     """A user gets another socket only while holding less than half as many as are free, which leaves room for others. Pure."""
-    return 2 * own < SOCKETS_MAX - total
+    return may_take(own, SOCKETS_MAX - total, ratio=0.5)
 
 
 class Mirrors:

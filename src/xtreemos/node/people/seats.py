@@ -32,6 +32,7 @@ from xtreemos.foundation.identity.accounts import Account, Accounts
 from xtreemos.foundation.linux.cgroup_paths import path_of_process
 from xtreemos.foundation.linux.process_exit import stat_fields
 from xtreemos.foundation.paths import SEATS, NodePaths
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.policy.node_policy import SshAction
 from xtreemos.node.ssh.scope import member_scope
@@ -238,7 +239,7 @@ class Seats:
         await self._judge(account, caller.address)
         now = time.monotonic()
         self._passes = {key: until for key, until in self._passes.items() if until > now}
-        if len(self._passes) >= PASSES_MAX:
+        if not may_take(sum(uid == account.uid for _by, uid in self._passes), PASSES_MAX - len(self._passes)):
             raise TryLater("too many people are logging in at once")
         await self._start_agent(account, str(call.params.get("session", "")), given=True)
         self._passes[by, account.uid] = time.monotonic() + PASS_S

@@ -120,6 +120,9 @@ class SshLogins:
         await self._bring_home(caller, uid)
         if uid != self._accounts.uid_for(caller.name, caller.vo):  # a mapping began or ended meanwhile
             return {"lines": []}
+        if not self._doors.has_room(pid, caller.vo, caller.name):
+            log.warning("ssh: log-in as %s refused: the member's share of this node's connections is used up", user)
+            return {"lines": []}
         self._doors.admitted(pid, caller.name, caller.sid)
         principal = unix_name(caller.name, caller.vo)
         if self._vos[caller.vo].is_isolated:

@@ -171,7 +171,7 @@ class OwnPorts(Component):
 
         key = party.running.key if party.running else f"logins of {user}@{vo}"
         for at in self._places(target):
-            if await self._serving.carry(call, key, netns, at, greeting=greeting, confirm=is_unchanged):
+            if await self._serving.carry(call, key, netns, at, member=(vo, user), greeting=greeting, confirm=is_unchanged):
                 return {}
         raise _closed(to)
 

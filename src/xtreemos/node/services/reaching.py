@@ -7,7 +7,6 @@ Connections to the address of a job or of the machine arrive here as well, and g
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
 import logging
 import os
@@ -29,6 +28,7 @@ from xtreemos.foundation.paths import NODE_PORTS, below
 from xtreemos.foundation.tools import native
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
@@ -46,7 +46,6 @@ log = logging.getLogger(__name__)
 HOSTS = Path("/etc/hosts")
 DOMAIN = "xos.internal"
 CONNECTIONS_MAX = 250
-EACH_MAX = 100  # of one user
 UNKNOWN_MAX = 100  # of logins whose user is still being looked up; they must not take the room of jobs
 SO_ORIGINAL_DST = 80
 IP_FREEBIND = 15
@@ -75,7 +74,7 @@ class Reaching(JobHook, Component):
         """By VO: the nodes in its file for sshd."""
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
         self._joined = Tasks()
-        self._open = collections.Counter[tuple[str, str]]()
+        self._open = Shares[tuple[str, str]](CONNECTIONS_MAX)
         self._reading = asyncio.Lock()
         self._unknown_count = 0
 
@@ -203,21 +202,18 @@ class Reaching(JobHook, Component):
         with contextlib.suppress(OSError):  # the packet filter has not redirected it
             port, address = struct.unpack("!2xH4s8x", sock.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16))
             to = socket.inet_ntoa(address), port
-        if to is None or len(self._joined) >= CONNECTIONS_MAX:
+        if to is None or len(self._joined) - self._unknown_count >= CONNECTIONS_MAX:
             _reset(sock)
             return
         self._joined.start(self._admit(sock, source, to), f"{source[0]} to {to[0]}:{to[1]}").add_done_callback(lambda _: sock.close())
 
     async def _admit(self, sock: socket.socket, source: Address, to: Address) -> None:
         party = await self._caller(source, to)
-        if party is None or self._open[party.vo, party.user] >= EACH_MAX:
+        if party is None or not self._open.has_room((party.vo, party.user)):
             _reset(sock)
             return
-        self._open[party.vo, party.user] += 1
-        try:
+        with self._open.holding((party.vo, party.user)):
             await self._join(sock, party, to)
-        finally:
-            self._open[party.vo, party.user] -= 1
 
     async def _caller(self, source: Address, to: Address) -> Party | None:
         """A job and an ssh login are known by their address, and a login on the machine itself by the uid of its socket."""

@@ -15,6 +15,7 @@ from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.tunnel import Tunnel
 from xtreemos.foundation.network.netsockets import tcp_socket_in
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.names import array_of
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook
@@ -50,6 +51,8 @@ class Serving(JobHook, Component):
         self._jobs = jobs
         self._vos = vos
         self._open = collections.Counter[str]()
+        self._shares = Shares[tuple[str, str]](CONNECTIONS_MAX)
+        """By the VO and user of the job that takes the connection."""
         self._checker = ProofChecker()
         self._quiet: set[str] = set()
         self._closed = asyncio.Condition()
@@ -142,7 +145,8 @@ class Serving(JobHook, Component):
         for running in sorted((one for one in self._copies(runtime.vo) if one.service == name), key=lambda one: self._open[one.key]):
             if self._open[running.key] >= EACH_MAX:
                 raise TryLater(f"job {running.job} of service {name} has {EACH_MAX} connections", "give it more replicas")
-            if running.netns is not None and await self.carry(call, running.key, running.netns, ("127.0.0.1", record.port)):
+            to = "127.0.0.1", record.port
+            if running.netns is not None and await self.carry(call, running.key, running.netns, to, member=(running.vo, running.user)):
                 return {}
             why = f"job {running.job} of service {name} has not opened port {record.port}"
         raise TryLater(why, "see `xos logs`")
@@ -154,23 +158,27 @@ class Serving(JobHook, Component):
         netns: str | None,
         to: tuple[str, int],
         *,
+        member: tuple[str, str],
         greeting: Mapping[str, Any] | None = None,
         confirm: Callable[[], Awaitable[bool]] | None = None,
     ) -> bool:
         """Carry one connection into the network of job `key`, to its end. Return False if the job does not take it.
 
-        `greeting` goes with the event `connected`. `confirm` is asked once the connection stands, before any byte passes.
+        `member` is the job's VO and user. `greeting` goes with the event `connected`. `confirm` is asked once the connection stands, before any byte passes.
 
         Raises:
-            TryLater: the node or the job has too many connections.
+            TryLater: the job or its user has too many connections.
         """
         if self._is_quiet(key):
             return False
-        if self._open.total() >= CONNECTIONS_MAX or self._open[key] >= EACH_MAX:
-            raise TryLater(f"node {self._jobs.node} accepts {CONNECTIONS_MAX} connections at a time, and {EACH_MAX} for one job")
+        if not self._shares.has_room(member) or self._open[key] >= EACH_MAX:
+            raise TryLater(
+                f"node {self._jobs.node} accepts {CONNECTIONS_MAX} connections at a time, a share of them for each member, "
+                f"and {EACH_MAX} for one job"
+            )
         self._open[key] += 1
         try:
-            with contextlib.ExitStack() as stack:
+            with self._shares.holding(member), contextlib.ExitStack() as stack:
                 try:
                     sock = stack.enter_context(tcp_socket_in(netns))
                     await asyncio.wait_for(asyncio.get_running_loop().sock_connect(sock, to), CONNECT_S)

@@ -38,6 +38,7 @@ from xtreemos.foundation.paths import NodePaths, vo_ports
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.component import Component
 from xtreemos.node.ssh import leftovers
 from xtreemos.node.ssh.leftovers import HANG_UP_S, POLL_S, processes_in
@@ -434,6 +435,11 @@ class SshDoors(Component):
                 connection.seat_uid and not connection.is_dismissed and any(leftovers.is_in(pid, connection.space) for pid in left)
             ):
                 await asyncio.sleep(LOOK_S)
+
+    def has_room(self, pid: int, vo: str, user: str) -> bool:
+        """Tell whether a member's share of the node's connections allows a login on this one."""
+        others = [one for key, one in self.connections.items() if key != pid]
+        return may_take(sum((one.vo, one.user) == (vo, user) for one in others), CONNECTIONS_MAX - len(others))
 
     def admitted(self, pid: int, user: str, sid: str) -> None:
         """Note whose certificate was admitted on a connection."""

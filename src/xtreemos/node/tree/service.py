@@ -7,7 +7,6 @@ import contextlib
 import logging
 import socket
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +24,7 @@ from xtreemos.foundation.identity.accounts import Account
 from xtreemos.foundation.ipc.peer_credentials import peer_ids
 from xtreemos.foundation.jobd import sandbox
 from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.node.component import Component, Spawn
 from xtreemos.node.folders import store as folders
 from xtreemos.node.jobs.app_folder import folder_of
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 1.0
 IDLE_LOOK_S: Final = 5.0
 HAND_S: Final = 20.0
-HANDING_EACH_MAX: Final = 64
+HANDING_MAX: Final = 256  # connections of jobs on their way to an agent
 """Connections of one account that this daemon holds; who is above it is not accepted, and asks again."""
 KNOWN_S: Final = 1.0
 """A task may call before jobd has told us its keeper."""
@@ -77,7 +77,7 @@ class Trees(Component):
         jobs.ledger.follow_drivers(self._drivers.values())
         self._tidied: dict[str, RunningAttempt] = {}
         """Attempts for which what the one before has started is being ended, or was."""
-        self._handing: Counter[int] = Counter()
+        self._handing = Shares[int](HANDING_MAX)
         self._tasks = Tasks()
 
     def methods(self) -> dict[str, Handler]:
@@ -120,10 +120,10 @@ class Trees(Component):
 
     def _take(self, vo: str, connection: socket.socket) -> None:
         pid, uid = peer_ids(connection)
-        if self._handing[uid] >= HANDING_EACH_MAX or self._handing.total() >= 4 * HANDING_EACH_MAX:
+        if not self._handing.has_room(uid):
             connection.close()
             return
-        self._handing[uid] += 1
+        self._handing.add(uid)
         self._tasks.start(self._hand_on(vo, connection, pid, uid), f"ghost {pid}")
 
     async def _hand_on(self, vo: str, connection: socket.socket, pid: int, uid: int) -> None:
@@ -139,7 +139,7 @@ class Trees(Component):
             await _turn_away(connection, error)
         finally:
             connection.close()
-            self._handing -= Counter([uid])
+            self._handing.remove(uid)
 
     async def _job_of(self, vo: str, pid: int, uid: int) -> RunningAttempt:
         end_s = time.monotonic() + KNOWN_S
