@@ -40,8 +40,8 @@ _KINDS = {
         node/vo/*/site/head.secret node/moved.json""",
     Fate("stores", "rebuilt from its spare copy"): "node/accounts.sqlite*",
     Fate("stores", "begun anew if it is unreadable"): "node/jobs.sqlite* node/usage.sqlite*",
-    Fate("stores", "copied from another core node; a changed value in a sound page is not noticed"): "node/fs/*/mrc/db/*",
-    Fate("logs", "copied from the primary; a changed value in a sound page is not noticed"): "node/fs/*/standby/*/db/*",
+    Fate("stores", "copied from another core node, if its pages or its checksum are wrong"): "node/fs/*/mrc/db/*",
+    Fate("logs", "copied from the primary"): "node/fs/*/standby/*/db/*",
     Fate("logs", "copied from another core node"): "node/fs/*/mrc/log/*",
     Fate("stores", "copied from the primary"): "node/fs/*/standby/*/log/*",
     Fate("stores", "rebuilt from the columns"): "node/fs/*/osd/marks/*",
@@ -78,6 +78,14 @@ def flip(path: Path, at: int, bit: int = 0) -> None:
         byte = os.pread(file.fileno(), 1, at)[0]
         os.pwrite(file.fileno(), bytes([byte ^ 1 << bit]), at)
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def flip_in_row(path: Path, part: bytes) -> None:
+    """Change the last bit of each occurrence of `part` in a database, so that its pages stay sound."""
+    places = [found.end() - 1 for found in re.finditer(re.escape(part), path.read_bytes())]
+    assert places, f"{path} has no {part!r}"
+    for at in places:
+        flip(path, at)
 
 
 def _root_page_of_lmdb(data: bytes) -> int:

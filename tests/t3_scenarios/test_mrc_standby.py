@@ -12,6 +12,7 @@ import time
 import msgspec
 import pytest
 
+from kits.damage import flip_in_row
 from kits.group import GROUP, Group
 from kits.mrc import Client
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, XosError
@@ -19,7 +20,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.xtreemfs.lease.table_model import Fence
 from xtreemos.xtreemfs.model import Standby, VolumePolicy, VolumeRecord, make_ino
-from xtreemos.xtreemfs.mrc.errors import Replaced
+from xtreemos.xtreemfs.mrc.errors import Replaced, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
 from xtreemos.xtreemfs.mrc.group import following, machine, shipping
 from xtreemos.xtreemfs.mrc.group.trail import open_trail
@@ -103,6 +104,35 @@ def test_a_new_primary_has_every_name_and_goes_on_with_sessions_and_numbers(tmp_
         late = await other.create(root, "late")
         assert late.entry.attr.ino > made[-1].entry.attr.ino
         assert late.entry.epoch > made[-1].entry.epoch, "what the old primary gave is fenced by it"
+
+    run(tmp_path, work)
+
+
+@pytest.mark.log_warnings("do not fit their checksum")
+@pytest.mark.parametrize("victim", [GROUP, "n2"], ids=["primary", "standby"])
+def test_a_member_whose_scrub_finds_a_changed_name_is_copied_anew(tmp_path, monkeypatch, caplog, victim):
+    monkeypatch.setattr(database, "SCRUB_S", 0.2)
+    monkeypatch.setattr(database, "SCRUB_PAUSES", 1)
+    monkeypatch.setattr(following, "COMMIT_S", 0.0)
+    path = tmp_path / victim / "db/data.mdb"
+
+    async def work(group):
+        client, root = await with_standbys(group)
+        made = await client.create(root, "report-2")
+        group.running[GROUP].server.store.commit()
+        await group.until(lambda: b"report-2" in path.read_bytes())
+        flip_in_row(path, b"report-2")
+        if victim == GROUP:
+            assert isinstance(await group.running[GROUP].server.broken, StoreBroken)
+            await group.running.pop(GROUP).stop()
+            await group.until(lambda: group.record.node != GROUP)
+            group.begin(GROUP)
+        await group.until(lambda: any("is made anew" in line and "checksum" in line for line in caplog.messages))
+        await group.until(lambda: (server := group.running[group.record.node].server) and server.shipping.status()["copies"].get(victim))
+        await group.running.pop(victim).stop()
+        with contextlib.closing(open_store(tmp_path / victim)) as store:
+            assert schema.to_name(store.kv.get(schema.name_key(root, b"report-2"))).ino == made.entry.attr.ino
+            assert store.kv.get(schema.name_key(root, b"report-3")) is None
 
     run(tmp_path, work)
 

@@ -12,9 +12,11 @@ most, and does not fail: unreadable data counts as absent.
 
 from __future__ import annotations
 
+import bisect
 import os
 import struct
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -135,6 +137,32 @@ class Pages:
                     value = self._value(page, node)
                     if value is not None and (not bounds or any(one.hold([node[0]]) for one in bounds)):
                         yield node[0], value
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key in a sound file; None if there is none."""
+
+        def first_key(number: int) -> bytes:
+            return next((node[0] for node in nodes_of(self._read(number), number, LEAF)[0]), b"")
+
+        if not (after := bisect.bisect_right(self._whole, key, key=first_key)):
+            return None
+        page = self._read(number := self._whole[after - 1])
+        return next((self._value(page, node) for node in nodes_of(page, number, LEAF)[0] if node[0] == key), None)
+
+    def leaves(self) -> list[int]:
+        """Return the pages with rows, in the order in which they lie on the disk."""
+        return sorted(self._whole)
+
+    def crc_sum(self, leaves: Iterable[int]) -> int:
+        """Return the sum of the CRC-32 of each key with its value. A leaf whose rows are out of place or order counts as damaged."""
+        total = 0
+        for number in leaves:
+            page = self._read(number)
+            nodes, is_whole = nodes_of(page, number, LEAF)
+            self.damaged += not (is_whole and nodes and Bounds().hold([node[0] for node in nodes]))
+            for key, at, size, is_long in nodes:
+                total += zlib.crc32(key + (self._value(page, (key, at, size, is_long)) or b"" if is_long else page[at : at + size]))
+        return total
 
     # -- heads and trees -----------------------------------------------------------------------------------------------------
 

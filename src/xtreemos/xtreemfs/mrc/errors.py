@@ -6,7 +6,7 @@ from xtreemos.errors import XosError
 
 
 class LogDamaged(XosError):
-    """The MRC's log is damaged in the middle: commands that were acknowledged cannot be read. It does not start.
+    """The MRC's log is damaged in the middle, or has lost its end: commands that were acknowledged cannot be read. It does not start.
 
     The line names file, byte and command. `python -m xtreemos.xtreemfs.mrc.fsck FOLDER --repair` drops the commands after the damage.
     """
@@ -16,7 +16,7 @@ class LogDamaged(XosError):
 
 
 class StoreBroken(XosError):
-    """The MRC's disk failed while writing, or its store does not fit its log, or has damaged pages. It stops, or does not start.
+    """The MRC's disk failed while writing, or its store does not fit its log, or is damaged. It stops, or does not start.
 
     Nothing acknowledged is lost by that. `xos fs fsck --repair` saves what can be read of damaged pages.
     """

@@ -61,7 +61,7 @@ from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.health import Reporting
 from xtreemos.xtreemfs.mrc.repair.lost import Lost
 from xtreemos.xtreemfs.mrc.restore.driver import Restore
-from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store
+from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store, scrub_for_ever
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.mrc.temporary import TemporaryVolumes
 from xtreemos.xtreemfs.mrc.worker import Worker
@@ -408,6 +408,7 @@ class Server:
             tasks.create_task(self.worker.run(), name="worker")
             tasks.create_task(follow_for_ever(self.core), name="followed object servers")
             tasks.create_task(self.restore.run(), name="restore")
+            tasks.create_task(scrub_for_ever(self.journal.scrub), name="scrub")
             tasks.create_task(self.repairing.run(), name="repairing")
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")

@@ -22,6 +22,7 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import MemoryKv
 from xtreemos.xtreemfs.mrc.machine.model import Volume, Writer
 from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.mrc.store import checksum
 from xtreemos.xtreemfs.mrc.store.database import LmdbKv, Lock, Snapshot, open_store
 from xtreemos.xtreemfs.protocol.messages import LockRange
 
@@ -375,7 +376,7 @@ def test_a_store_without_its_root_has_none_of_what_a_program_wrote_that_looks_li
     (tmp_path / "data.mdb").write_bytes(data)
     pages = Pages(tmp_path / "data.mdb")
     assert pages.damaged == 1
-    assert {key for key, _value in pages.rows()} == {b"x", *(b"i%d" % number for number in range(500))}
+    assert {key for key, _value in pages.rows()} == {b"x", checksum.KEY, *(b"i%d" % number for number in range(500))}
     pages.close()
 
 
@@ -397,7 +398,7 @@ def test_a_store_that_lmdb_has_written_is_never_taken_for_a_damaged_one(tmp_path
         for quick in (True, False):
             pages = Pages(tmp_path / "data.mdb", quick=quick)
             assert not pages.damaged
-            assert quick or dict(pages.rows()) == rows
+            assert quick or {key: value for key, value in pages.rows() if key != checksum.KEY} == rows
             pages.close()
     base.close()
 

@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.mrc.machine import history, placements, schema
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.database import LmdbKv, Lock, Store, check_format, open_store, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
+from xtreemos.xtreemfs.mrc.store.log_folder import LogFolder
 
 ROWS_STEP: Final = 100_000  # between commits of a store that is made anew: what is not committed is in memory
 
@@ -69,24 +70,39 @@ def _open_damaged(folder: Path, known: Mapping[int, VolumeRecord]) -> Store:
         print(error.line())
     kept = folder / f"log.damaged-{int(time.time())}"
     shutil.copytree(folder / "log", kept)
-    disk = FolderDisk(folder / "log")
+    disk = LogFolder(folder)
+    disk.forget_last()
     torn = logs.salvage(disk)
-    if torn is not None:
-        print(f"the log is truncated before command {torn.seq}; the original is kept in {kept}")
-        return _doubted(open_store(folder))
+    try:
+        store = open_store(folder)
+    except (LogDamaged, StoreBroken) as error:
+        print(error.line())
+    else:
+        print(f"the log is truncated before command {torn.seq if torn else store.seq + 1}; the original is kept in {kept}")
+        return _doubted(store)
     for name in disk.names():  # it can be read and does not fit: what the store's last commit has is all there is
         disk.remove(name)
     print(f"the log does not fit the store, whose last commit is taken; the log is kept in {kept}")
     return _doubted(open_store(folder))
 
 
+def _is_sound(folder: Path) -> bool:
+    try:
+        refuse_damaged(folder / "db")
+    except StoreBroken:
+        return False
+    return True
+
+
 def _save_rows(folder: Path) -> None:
-    """If pages of the store are damaged make a new one of the rows that can be read; the old file is kept."""
+    """If the store is damaged make a new one of the rows that can be read; the old file is kept."""
     path, new, kept = folder / "db" / "data.mdb", folder / "db.new", folder / f"db.damaged-{int(time.time())}"
+    if _is_sound(folder):
+        return
     pages = Pages(path)
     try:
         if not pages.damaged:
-            return
+            print("a row has changed, and the checksum does not tell which: a name, size, mode or owner may stay wrong")
         count = _copy_rows(pages, new)
         kept.mkdir(mode=0o700)
         os.link(path, kept / path.name)
@@ -102,7 +118,7 @@ def _copy_rows(pages: Pages, new: Path) -> int:
     base, count = LmdbKv(new), 0
     try:
         for key, value in pages.rows():
-            if base.get(key) is None:
+            if key < schema.END and base.get(key) is None:
                 base.put(key, value)
                 count += 1
                 if not count % ROWS_STEP:

@@ -29,6 +29,7 @@ from xtreemos.xtreemfs.mrc.group.machine import Follower
 from xtreemos.xtreemfs.mrc.group.post import note_following, take
 from xtreemos.xtreemfs.mrc.group.trail import StandbyStore, open_trail, replace_store
 from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.store.database import scrub_for_ever
 from xtreemos.xtreemfs.mrc.store.journal import COMMIT_S
 from xtreemos.xtreemfs.net.listeners import deepest
 from xtreemos.xtreemfs.protocol import calls
@@ -37,6 +38,7 @@ from xtreemos.xtreemfs.protocol.standby import Commands, Follow, Have, Lead, Ove
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.2
+UNUSABLE: Final = "the copy of %s's names cannot be used, and is made anew: %s"
 AGAIN_S: Final = 0.25  # between tries to reach the primary
 REFUSED_S: Final = 5.0  # at most, if it refuses us
 KEY_FILE: Final = "signing.key"
@@ -66,6 +68,8 @@ class Following:
         """
         self._directory, self._group, self._folder, self._place, self._dial = directory, group, folder, place, dial
         self._trail: StandbyStore | None = None
+        self._damaged: StandbyStore | None = None
+        """The store that a scrub has rejected. It is dropped when no task uses it any more."""
         self._machine = Follower(now_s())
         self._said = Repeats(again_s=600.0, most=100)
         self._beat = 0
@@ -79,7 +83,7 @@ class Following:
         try:
             self._trail = open_trail(self._folder)
         except (StoreBroken, LogDamaged) as error:
-            log.warning("the copy of %s's names cannot be used, and is made anew: %s", self._group, error)
+            log.warning(UNUSABLE, self._group, error)
 
     @property
     def heard_s(self) -> float:
@@ -189,12 +193,28 @@ class Following:
             self._more.clear()
             async with asyncio.TaskGroup() as tasks:
                 storing = tasks.create_task(self._store(call))
+                scrubbing = tasks.create_task(scrub_for_ever(self._scrub))
                 try:
                     await self._listen(call)
                 finally:
                     storing.cancel()
+                    scrubbing.cancel()
         finally:
             peer.close()
+            if (damaged := self._damaged) is not None:
+                self._trail = self._damaged = None
+                damaged.drop()
+
+    async def _scrub(self) -> None:
+        if (trail := self._trail) is None:
+            return
+        try:
+            await trail.kv.scrub()
+        except StoreBroken as error:
+            if trail is self._trail:  # else a new copy has replaced it meanwhile
+                log.warning(UNUSABLE, self._group, error)
+                self._damaged = trail
+                raise
 
     async def _listen(self, call: ClientCall) -> None:
         """Take what the primary sends, until it ends the call."""

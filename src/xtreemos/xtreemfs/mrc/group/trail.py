@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.mrc.machine.names import Moved
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.database import RESERVE_BYTES, Base, LmdbKv, adopt_format, refresh_index, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import Disk, FolderDisk
+from xtreemos.xtreemfs.mrc.store.log_folder import LogFolder
 
 APPLIED_AT_ONCE: Final = 1_000  # commands: about 0.1 s, in which the primary hears nothing
 COMMIT_COMMANDS: Final = 50_000  # as in `store.journal`
@@ -149,7 +150,9 @@ def open_trail(folder: Path) -> StandbyStore:
     try:
         adopt_format(folder, base)
         refresh_index(base)
-        return StandbyStore(base, FolderDisk(folder / "log"))
+        disk = LogFolder(folder)
+        disk.refuse_shortened(apply.last_seq(base))
+        return StandbyStore(base, disk)
     except BaseException:
         base.close()
         raise
@@ -160,7 +163,8 @@ def replace_store(folder: Path, copy: Path | None) -> None:
 
     The log goes first: with a store that it does not belong to it would be believed. A server that is stopped in between has less than before, and is no standby while it is given a copy.
     """
-    disk = FolderDisk(folder / "log")
+    disk = LogFolder(folder)
+    disk.forget_last()
     for name in reversed(disk.names()):
         disk.remove(name)
     disk.sync_names()

@@ -74,6 +74,8 @@ WORD, SEQ, EPOCH, FORMAT_KEY, SYNCED, ERAS = b"m", b"mseq", b"mepoch", b"mformat
 PLACEMENT, PLACED, INDEXED = b"P", b"p", b"mindexed"
 HISTORY: Final = b"mhistory"
 LOCK_MARKS: Final = b"L"
+END: Final = b"\xff"
+"""No table has keys from here on. The store keeps its checksum there (`store.checksum`)."""
 BY_INO: Final = (INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, PROMISE, LOCK_MARKS)
 """Tables whose key begins with an inode number (garbage not: it outlives its volume)."""
 SNAPSHOTS, OLD, SHOWN = b"Z", b"z", b"y"

@@ -11,12 +11,13 @@ Others may read the last commit meanwhile (`Snapshot`): checks stop nobody.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import fcntl
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -34,23 +35,49 @@ from xtreemos.xtreemfs.mrc.machine import apply, placements, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay, Row
 from xtreemos.xtreemfs.mrc.machine.names import Moved
+from xtreemos.xtreemfs.mrc.store import checksum
 from xtreemos.xtreemfs.mrc.store import log as logs
-from xtreemos.xtreemfs.mrc.store.disk import Disk, FolderDisk
+from xtreemos.xtreemfs.mrc.store.disk import Disk
+from xtreemos.xtreemfs.mrc.store.log_folder import LogFolder
 
 REPAIR: Final = "look at its disk; `xos fs fsck --repair` saves what can be read"
+RESTORE: Final = "look at its disk; restore a backup with `xos core restore`, or accept the changed value with `xos fs fsck --repair`"
+SCRUB_S: Final = 60.0
+SCRUB_PAUSES: Final = 100  # a large store rests so many times as long as its scrub took
+SCRUB_LEAVES: Final = 256  # in one step of a scrub: some milliseconds
+
+
+def _refuse_pages(folder: Path, pages: Pages) -> None:
+    if pages.damaged:
+        raise StoreBroken(f"the MRC's store in {folder} has damaged pages ({pages.damaged} were found)", REPAIR)
+
+
+def _refuse_rows(folder: Path, pages: Pages, total: int, *, may_be_outdated: bool) -> None:
+    _refuse_pages(folder, pages)
+    differences = checksum.differences(total, pages.get)
+    if differences == 1 or (differences and not may_be_outdated):
+        raise StoreBroken(f"the MRC's store in {folder} is damaged: its rows do not fit their checksum", RESTORE)
 
 
 def refuse_damaged(folder: Path, *, quick: bool = False) -> None:
-    """Look at the store in `folder` before LMDB does; a new one is sound. `quick`: see `Pages`.
+    """Check the pages and the checksum of the store in `folder` before LMDB reads it; a new one is sound. `quick`: see `Pages`.
 
     Raises:
-        StoreBroken: pages of it are damaged.
+        StoreBroken: it is damaged.
     """
     if (folder / "data.mdb").exists():
-        pages = Pages(folder / "data.mdb", quick=quick)
-        pages.close()
-        if pages.damaged:
-            raise StoreBroken(f"the MRC's store in {folder} has damaged pages ({pages.damaged} were found)", REPAIR)
+        with contextlib.closing(Pages(folder / "data.mdb", quick=quick)) as pages:
+            _refuse_rows(folder, pages, pages.crc_sum(pages.leaves()), may_be_outdated=True)
+
+
+async def scrub_for_ever(scrub: Callable[[], Awaitable[None]]) -> None:
+    """Call `scrub` again and again, until it raises."""
+    taken_s = 0.0
+    while True:
+        await asyncio.sleep(max(SCRUB_S, SCRUB_PAUSES * taken_s))
+        begun_s = time.monotonic()
+        await scrub()
+        taken_s = time.monotonic() - begun_s
 
 
 AGAIN_S: Final = 0.25
@@ -67,7 +94,8 @@ class Snapshot:
             raise StoreBroken(f"the MRC's store cannot be read: {error}", REPAIR) from error
         self._txn = self._env.begin()  # from now on no page of it is written to
         try:
-            refuse_damaged(folder / "db", quick=True)
+            with contextlib.closing(Pages(folder / "db" / "data.mdb", quick=True)) as pages:
+                _refuse_pages(folder / "db", pages)
             self.seq = apply.last_seq(self)
         except BaseException:
             self.close()
@@ -157,6 +185,9 @@ class Base(Kv, Protocol):
     def copy_to(self, descriptor: int) -> None:
         """Write what is committed to a file or pipe, as one file that is such a store. For a thread: meanwhile this one goes on."""
 
+    async def scrub(self) -> None:
+        """Compare the last commit with its checksum, while the store is in use. StoreBroken: it is damaged."""
+
     def used_bytes(self) -> int:
         """Return how much disk space the committed rows take."""
 
@@ -180,8 +211,21 @@ class LmdbKv:
             )
         except lmdb.Error as error:
             raise _damaged(error) from error
+        self._folder = folder
         self._room = Headroom(self._env, folder)
         self._begin()
+        try:
+            stored = checksum.stored_total(self.get)
+            self._is_sum_committed = stored is not None
+            self._total = self._sum_anew() if stored is None else stored
+            """See `checksum`. It follows the changes alone, so a damaged row that is replaced still shows in it."""
+        except BaseException:
+            self.close()
+            raise
+
+    def _sum_anew(self) -> int:
+        with contextlib.closing(Pages(self._folder / "data.mdb", quick=True)) as pages:
+            return pages.crc_sum(pages.leaves()) - checksum.of_row(checksum.KEY, pages.get(checksum.KEY))
 
     def _begin(self) -> None:
         self._txn = self._env.begin(write=True, buffers=False)
@@ -197,14 +241,15 @@ class LmdbKv:
     def put(self, key: bytes, value: bytes) -> None:
         """See `Kv`."""
         try:
-            self._txn.put(key, value)
+            old = self._cursor.replace(key, value)
         except lmdb.Error as error:
             raise _damaged(error) from error
+        self._total += checksum.of_row(key, value) - checksum.of_row(key, old)
 
     def delete(self, key: bytes) -> None:
         """See `Kv`."""
         try:
-            self._txn.delete(key)
+            self._total -= checksum.of_row(key, self._cursor.pop(key))
         except lmdb.Error as error:
             raise _damaged(error) from error
 
@@ -227,11 +272,38 @@ class LmdbKv:
     def commit(self) -> None:
         """See `Base`."""
         try:
+            if (sums := checksum.encode(self._total, self.get)) != self.get(checksum.KEY):
+                self._txn.put(checksum.KEY, sums)
             self._txn.commit()
         except lmdb.Error as error:
             raise StoreBroken(f"the MRC's store cannot be written: {error}", "look at its disk, then start it again") from error
+        self._is_sum_committed = True
         self._room.renew()
         self._begin()
+
+    async def scrub(self) -> None:
+        """See `Base`."""
+        if not self._is_sum_committed:
+            return
+        try:
+            try:
+                await self._verify()
+            except StoreBroken as error:  # a meta page may have been read while a commit wrote it
+                log.info("the store is scrubbed once more: %s", error)
+                await self._verify()
+        except (lmdb.Error, OSError) as error:  # all readers or descriptors are in use, or the store was closed
+            log.info("the store is not scrubbed now: %s", error)
+
+    async def _verify(self) -> None:
+        reader = self._env.begin()  # from now on no page of the last commit is written to
+        try:
+            with contextlib.closing(await asyncio.to_thread(Pages, self._folder / "data.mdb", quick=True)) as pages:
+                leaves, total = pages.leaves(), 0
+                for at in range(0, len(leaves), SCRUB_LEAVES):
+                    total += await asyncio.to_thread(pages.crc_sum, leaves[at : at + SCRUB_LEAVES])
+                _refuse_rows(self._folder, pages, total, may_be_outdated=False)
+        finally:
+            reader.abort()
 
     def copy_to(self, descriptor: int) -> None:
         """See `Base`."""
@@ -440,6 +512,10 @@ class Store:
         """See `Base`."""
         self._base.copy_to(descriptor)
 
+    async def scrub(self) -> None:
+        """See `Base`."""
+        await self._base.scrub()
+
     def close(self) -> None:
         """Commit and close. After StoreBroken it only closes."""
         try:
@@ -517,7 +593,7 @@ def adopt_format(folder: Path, base: Base) -> None:
 def open_store(folder: Path, *, is_checked: bool = False, node: str = "") -> Store:
     """Open (or begin) the store in `folder`: `db/` and `log/`. The caller holds its `Lock`.
 
-    `is_checked`: this process has checked its pages and has had it open until now. The check reads a part of every page, so a
+    `is_checked`: this process has checked its pages and has had it open until now. The check reads every row, so a
     failover must not repeat it.
 
     Raises:
@@ -531,7 +607,9 @@ def open_store(folder: Path, *, is_checked: bool = False, node: str = "") -> Sto
         adopt_format(folder, base)
         if damaged_counts(base):
             raise StoreBroken(f"the store in {folder} does not say what was done last", "run the MRC's fsck with --repair")
-        return Store(base, FolderDisk(folder / "log"), node=node)
+        disk = LogFolder(folder)
+        disk.refuse_shortened(apply.last_seq(base))
+        return Store(base, disk, node=node)
     except BaseException:
         base.close()
         raise

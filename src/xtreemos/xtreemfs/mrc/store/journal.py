@@ -224,6 +224,13 @@ class Journal:
             self._break(error)
             raise
 
+    async def scrub(self) -> None:
+        """Compare the store with its checksum, and see to it that the process ends if they differ."""
+        try:
+            await self.store.scrub()
+        except XosError as error:
+            self._break(error)
+
     def _break(self, error: XosError) -> None:
         if self._broken is None:
             self._broken = error

@@ -196,7 +196,7 @@ def _cut(disk: Disk, name: str, torn: Torn, found: Recovered) -> None:
 def cut_after(disk: Disk, seq: int) -> None:
     """Remove all records after `seq`, durably, of a log that nobody has open."""
     names = [name for name in disk.names() if name.startswith(PREFIX)]
-    while names and _number_of(names[-1]) > seq:
+    while names and number_of(names[-1]) > seq:
         disk.remove(names.pop())
         disk.sync_names()  # the last one first: at no time is there a gap
     if not names:
@@ -211,7 +211,8 @@ def cut_after(disk: Disk, seq: int) -> None:
         file.close()
 
 
-def _number_of(name: str) -> int:
+def number_of(name: str) -> int:
+    """Return the number of a segment's first record."""
     return int(name.removeprefix(PREFIX), 16)
 
 
@@ -240,7 +241,7 @@ class Reader:
 
     def _open(self) -> None:
         """Read the segment that has the next record, as far as it is written."""
-        names = [name for name in self._disk.names() if name.startswith(PREFIX) and _number_of(name) <= self.seq + 1]
+        names = [name for name in self._disk.names() if name.startswith(PREFIX) and number_of(name) <= self.seq + 1]
         if not names:
             raise LogDamaged(f"the log has no record {self.seq + 1} any more")
         self._name = names[-1]
