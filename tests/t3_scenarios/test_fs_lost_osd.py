@@ -14,7 +14,6 @@ import pytest
 
 from instruments.fsgrid import FsGrid, wait_for
 from kits.fsgrid import on_mounts, sync_mount
-from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.model import SUM_BYTES, VolumePolicy
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
@@ -22,15 +21,13 @@ DATA = os.urandom(9 * SUM_BYTES)  # more than a mount keeps of a file that it ha
 
 
 def lose_disk(osd):
-    """Start an object server again with an empty disk. By its clock, which may be that much ahead, all that was written is just old enough to be lost."""
+    """Start an object server again with an empty disk."""
     osd.kill()
     disk = Path(osd.words[osd.words.index("--disk") + 1])
-    name = json.loads((disk / "osd-disk.json").read_text())
+    since = json.loads((disk / "osd-disk.json").read_text())["since"]
     shutil.rmtree(disk)
     disk.mkdir()
-    last = int(time.time())
-    (disk / "osd-disk.json").write_text(json.dumps({**name, "since": last + 1 + SKEW_S}))
-    wait_for(lambda: int(time.time()) > last, "the next second")
+    wait_for(lambda: int(time.time()) > since, "the next second")
     osd.start()
 
 

@@ -16,7 +16,6 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, flip, hasten
 from xtreemos.errors import TryLater
-from xtreemos.xtreemfs.auth import capability
 from xtreemos.xtreemfs.checksums import sums_of
 from xtreemos.xtreemfs.directory.disk_rules import Zones
 from xtreemos.xtreemfs.errors import LOST, FsError
@@ -47,8 +46,6 @@ def _quick(monkeypatch):
     monkeypatch.setattr(fences, "REVIVE_S", 0)
     monkeypatch.setattr(healing, "STEP_BYTES", PIECE_BYTES)
     monkeypatch.setattr("xtreemos.xtreemfs.mrc.methods.core.SHUN_S", 0.2)
-    for module in (missing, capability, fencing):  # all servers have one clock here
-        monkeypatch.setattr(module, "is_before", lambda there_s, made_s: there_s < made_s)
 
 
 def is_whole(files):

@@ -167,9 +167,7 @@ def test_files_with_a_copy_on_a_silent_server_are_counted_until_it_is_heard_agai
 
 @pytest.mark.integrity
 @pytest.mark.log_warnings("is damaged|this object server is")
-def test_a_server_that_was_made_anew_gets_its_copies_back(tmp_path, monkeypatch):
-    monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda there_s, made_s: there_s <= made_s)
-
+def test_a_server_that_was_made_anew_gets_its_copies_back(tmp_path):
     async def use(osds):
         async with World(osds).running(copies=2) as world:
             for number in range(5):

@@ -276,7 +276,7 @@ class Capability(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     expires_at: int
     """Seconds since 1970; hours away, for the session token is what expires soon."""
     since: tuple[int, ...] = ()
-    """Of each column, since when it may have bytes (seconds since 1970): an OSD whose store is younger and lacks it has lost it. Empty: not known."""
+    """Of each column, a time before its first bytes (seconds since 1970): an OSD whose store is clearly younger and lacks it has lost it. Empty: not known."""
     snapshot: int = 0
     """Mode "w": the newest snapshot that has the file, for which old bytes are kept before they are changed. "r": the file is read as it was then. 0: none."""
 

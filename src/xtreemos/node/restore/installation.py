@@ -35,7 +35,6 @@ from xtreemos.node.restore.preparation import Prepared
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.vo.runtime import load_credential
 from xtreemos.vo.client.cda_client import CdaClient
-from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.records.grid_file import load_grid, split_endpoint
 from xtreemos.xtreemfs.osd.model import NAME_FILE
 
@@ -107,7 +106,6 @@ def restore(paths: NodePaths, restic: Restic, backup: CoreBackup) -> Journal:
                     f"the node has stored files in {absent[0]}", "mount that disk, or make an empty folder if it is lost"
                 )
             asyncio.run(_refuse_second_core(state, [one.vo for one in prepared.vos]))
-            _outwait_skew(paths, prepared)
             replaced = time.strftime("replaced-%Y-%m-%d-%H%M%S") if has_state(paths) else ""
             if replaced:
                 _stop(paths, state)
@@ -148,12 +146,6 @@ async def _refuse_second_core(state: NodePaths, vos: list[str]) -> None:
                 log.debug("no core node answers at %s: %s", endpoint, error)
                 continue
             raise UsageError(f"a core node of VO {vo} still runs at {endpoint}", "switch it off first, or use --trial")
-
-
-def _outwait_skew(paths: NodePaths, prepared: Prepared) -> None:
-    """Let a new object store be clearly younger than every file of the backup. It would take the data of a younger file for a hole."""
-    if not all((paths.private / "fs" / one.vo / "osd" / NAME_FILE).exists() for one in prepared.vos):
-        time.sleep(max(0.0, min(SKEW_S, prepared.copied_at + SKEW_S - time.time()) + 1))
 
 
 def _stop(paths: NodePaths, state: NodePaths) -> None:

@@ -35,7 +35,6 @@ class Prepared(msgspec.Struct, frozen=True):
     """What a backup has turned out to contain."""
 
     backup: CoreBackup
-    copied_at: int
     vos: list[registry.RestoredVo]
 
 
@@ -64,7 +63,7 @@ def prepare(restic: Restic, backup: CoreBackup, work: Path) -> Prepared:
     kept.refuse_newer(state)
     for path in state.private.glob("fs/**/db/data.mdb"):
         open_store(path.parents[1]).close()  # checks every page
-    return Prepared(backup, manifest.copied_at, asyncio.run(registry.restore(state, manifest.days, backup.id)))
+    return Prepared(backup, asyncio.run(registry.restore(state, manifest.days, backup.id)))
 
 
 def _verified(state: NodePaths, backup: CoreBackup, flaws: list[str]) -> Manifest:

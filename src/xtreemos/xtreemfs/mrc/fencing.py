@@ -16,7 +16,6 @@ from typing import Final, Generic, TypeVar
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.util.async_tasks import Tasks
-from xtreemos.xtreemfs.auth.capability import is_before
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Layout, Replica, volume_of
@@ -235,10 +234,10 @@ class Fencing:
 
     def _is_gone(self, ino: int, layout: Layout, replica: Replica, columns: Found) -> bool:
         """Tell whether a replica lacks a whole column that may have been synced: it cannot be opened, or went with its disk."""
-        inode, records = self._core.state.inode(ino), self._core.directory.state.osds
+        inode = self._core.state.inode(ino)
         for at, (osd, column) in enumerate(zip(replica.osds, columns or (), strict=False)):
-            is_newer = osd in records and is_before(inode.btime_ns // 10**9, records[osd].since)
-            if layout.column_bytes(inode.size, at) and not column.length and (not column.digest or (is_newer and column.digest == NO_COLUMN)):
+            is_unreadable = not column.length and not column.digest and layout.column_bytes(inode.size, at)
+            if is_unreadable or (column.digest == NO_COLUMN and self._core.went_with_disk(inode, layout, at, osd)):
                 return True
         return False
 

@@ -21,10 +21,9 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import OsdRecord, blocks_in, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema, written
+from xtreemos.xtreemfs.mrc.machine import osd_stores, schema, written
 from xtreemos.xtreemfs.mrc.machine.model import Synced
 from xtreemos.xtreemfs.mrc.methods.core import Core
-from xtreemos.xtreemfs.mrc.osd_selection import columns_before
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
 
 log = logging.getLogger(__name__)
@@ -35,6 +34,14 @@ AGAIN_S: Final = 5.0
 DISK_BLOCK_BYTES: Final = 4096
 BATCH: Final = 64
 """Files that are looked at, or shortened, at once."""
+
+
+_Life = tuple[str, int, int]
+
+
+def _life_of(record: OsdRecord) -> _Life:
+    """Return the fields after whose change an OSD waits for `osd.judged`."""
+    return record.boot, record.verdicts_since, record.since
 
 
 class Losses:
@@ -59,8 +66,8 @@ class Losses:
         self._doubted: dict[int, asyncio.Future[bool]] = {}
         """Files to be shortened if they lack bytes, once nobody writes them; the result says whether they were."""
         self._shortened: set[int] = set()
-        self._judged: dict[str, tuple[str, int]] = {}
-        """OSD -> its `boot` and `verdicts_since` when it was told that we know what was lost before."""
+        self._judged: dict[str, _Life] = {}
+        """OSD -> its life when it was told that we know what was lost before."""
         self._telling: set[str] = set()
         self._tasks = background_tasks()
         self._unknown: dict[str, tuple[str, set[int]]] = {}
@@ -72,16 +79,28 @@ class Losses:
     def begin(self, core: Core) -> None:
         """Say what to work on."""
         self._core = core
-        core.roster.watchers.extend((self._unsettled.update, self._untold.update))
+        core.roster.watchers.extend((self._unsettled.update, self._untold.update, self._log_stores))
+        self._log_stores(core.roster.followed)
         self._unsettled.update(core.roster.followed)
         self._untold.update(core.roster.followed)
 
     async def close(self) -> None:
         """End all work; the next start begins again with it."""
+        if self._log_stores in (watchers := self._core.roster.watchers):  # the directory's view outlasts a server that steps back
+            watchers.remove(self._log_stores)
         await cancel_all(self._checks.values())
         await self._tasks.close()
 
     # -- which OSDs ------------------------------------------------------------------------------------------------------
+
+    def _log_stores(self, osds: Iterable[str]) -> None:
+        """Log the identities of these OSDs' stores as soon as they are known, before another file is made."""
+        core = self._core
+        try:
+            if rows := osd_stores.news(core.journal.store.kv, (core.roster.records[osd] for osd in osds), time.time_ns()):
+                core.execute(do.Synced((), rows))
+        except XosError as error:
+            log.info("the stores of the OSDs are logged with their next heartbeats: %s", error)
 
     def look(self) -> None:
         """Take what the directory has said of the followed OSDs since the last call."""
@@ -126,34 +145,35 @@ class Losses:
 
     def _tell_judged(self) -> None:
         """Have the OSDs know for which of their boots it is settled what was lost: until then nobody reads their copies of files that others have."""
-        roster, untold = self._core.roster, dict[str, tuple[str, int]]()
+        roster, untold = self._core.roster, dict[str, _Life]()
         for osd in list(self._untold):
             record = roster.records[osd] if osd in roster.followed else None
-            if record is None or not record.boot or self._judged.get(osd) == (record.boot, record.verdicts_since):
+            if record is None or not record.boot or self._judged.get(osd) == _life_of(record):
                 self._untold.remove(osd)
             elif osd not in self._telling and self._patience.ready(osd, time.monotonic()):
-                untold[osd] = record.boot, record.verdicts_since
+                untold[osd] = _life_of(record)
         if not untold:
             return
         known = schema.to_synced(self._core.journal.store.kv.get(schema.SYNCED))
-        for osd, (boot, since) in untold.items():
+        for osd, life in untold.items():
+            boot = life[0]
             is_settled = osd in known and known[osd].boot == boot and osd not in self._checks
             is_settled |= self._unknown.get(osd, ("",))[0] == boot  # the files that are left have one replica, or nobody gets them
             if is_settled and not self._is_search_postponed(osd, boot):
                 self._telling.add(osd)
-                self._tasks.start(self._tell(osd, boot, since), f"telling {osd} what is known")
+                self._tasks.start(self._tell(osd, life), f"telling {osd} what is known")
 
-    async def _tell(self, osd: str, boot: str, verdicts_since: int) -> None:
+    async def _tell(self, osd: str, life: _Life) -> None:
         try:
             await self._core.leasing.ordered(None)  # what was struck out is on the disk first
-            await self._osds.judged(osd, self._core.group, boot)
+            await self._osds.judged(osd, self._core.group, life[0])
         except XosError as error:
             if isinstance(error, RemoteError) and error.code == NoSuchMethod.code:  # of an earlier version: it holds no copy back
-                self._judged[osd] = boot, verdicts_since
+                self._judged[osd] = life
             elif self._patience.failed(osd, time.monotonic()):
                 log.info("%s does not take what is known of its losses yet: %s", osd, error)
         else:
-            self._judged[osd] = boot, verdicts_since
+            self._judged[osd] = life
             self._patience.answered(osd)
         finally:
             self._telling.discard(osd)
@@ -270,7 +290,7 @@ class Losses:
             return None  # damaged
         records = self._core.directory.state.osds
         since = {osd: records[osd].since for osd in layout.osds if osd in records}
-        if any(not columns[at].length for at in columns_before(layout, inode, since)):
+        if any(not columns[at].length for at in osd_stores.columns_before(state.kv, inode, layout, since)):
             return None  # the power has not taken them: the server was made anew, and says EIO
         blocks = sum(column.blocks for column in columns)
         size = layout.size_from_columns(tuple(column.length for column in columns))

@@ -10,10 +10,8 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping
 
 import msgspec
 
-from xtreemos.xtreemfs.auth.capability import is_before
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_SILENT_S, Layout, OsdRecord, Replica, VolumePolicy
-from xtreemos.xtreemfs.mrc.machine.model import Inode
 
 SAMPLE = 16
 
@@ -119,29 +117,6 @@ def then(layout: Layout, snapshot: int) -> Layout:
     if not replicas:
         raise FsError(errno.EIO, "what the file was then went with the machines that had it", "the file itself is there")
     return msgspec.structs.replace(layout, replicas=replicas)
-
-
-def columns_since(layout: Layout, inode: Inode, now_s: int, osds: Mapping[str, OsdRecord]) -> tuple[int, ...]:
-    """Return `Capability.since` of a file: columns with bytes may have them since it was made, others from now on. () if one of its OSDs does not take that."""
-    made_s, empty = inode.btime_ns // 10**9, columns_from_now(layout, now_s, osds)
-    return tuple(made_s if layout.column_bytes(inode.size, column) else since for column, since in enumerate(empty))
-
-
-def columns_from_now(layout: Layout, now_s: int, osds: Mapping[str, OsdRecord]) -> tuple[int, ...]:
-    """Return `Capability.since` of files that are still to be made. () as of `columns_since`."""
-    rows = [[record for osd in column if (record := osds.get(osd)) is not None] for column in layout.columns()]
-    if any(not record.since for row in rows for record in row):
-        return ()
-    return tuple(max([now_s, *(record.since for record in row)]) for row in rows)  # whose clocks may be ahead
-
-
-def columns_before(layout: Layout, inode: Inode, since: Mapping[str, int]) -> set[int]:
-    """Return the columns with bytes that may have been written before the stores of all their OSDs were made (`since`): they are lost if they are not there."""
-    made_s, columns = inode.btime_ns // 10**9, enumerate(layout.columns())
-    return {
-        column for column, osds in columns
-        if layout.column_bytes(inode.size, column) and all(is_before(made_s, since.get(osd, 0)) for osd in osds)
-    }  # fmt: skip
 
 
 def room(osds: Iterable[OsdRecord], silent: Container[str], copies: int = 1) -> tuple[int, int]:

@@ -7,7 +7,10 @@ is lost with the power.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
+from collections import defaultdict
 from pathlib import Path
 
 import msgspec
@@ -32,6 +35,7 @@ class Judged:
     def __init__(self, boot: Boot, file: Path | None, now_s: int) -> None:
         self._boot, self._file = boot, file
         self._told = _Told()
+        self._heard = defaultdict[str, asyncio.Event](asyncio.Event)
         if file is not None and file.exists():
             try:
                 self._told = msgspec.json.decode(file.read_bytes(), type=_Told)
@@ -51,10 +55,16 @@ class Judged:
 
     def note(self, mrc: str, boot: str, now_s: int) -> None:
         """An MRC knows what was lost before this boot."""
+        self._heard[mrc].set()
         self._look(now_s)
         if boot == self._boot.name and mrc not in self._told.mrcs:
             self._told.mrcs.append(mrc)
             self._write()
+
+    async def wait_heard(self, mrc: str, within_s: float) -> None:
+        """Wait until this process has heard from an MRC, which then knows this store's identity; at most `within_s`."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._heard[mrc].wait(), max(0.0, within_s))
 
     def may_lack(self, mrc: str, there_s: int, now_s: int) -> bool:
         """Whether a column of an MRC's file, which may have bytes since `there_s`, may lack some that another copy has.

@@ -42,6 +42,9 @@ from xtreemos.xtreemfs.striping import OsdConnections
 
 log = logging.getLogger(__name__)
 
+FIRST_RECORD_TRIES = 60
+"""The first record is offered every second: a new store refuses new columns until the metadata servers know its identity."""
+
 SCRUB_EVENTS_S = 0.2
 BOOT_FILE = Path("/proc/sys/kernel/random/boot_id")
 
@@ -93,6 +96,7 @@ class Server:
         self._is_withdrawn = False
         self._leaving = DrainFlag(self._disks.folders)
         self._beating = asyncio.Lock()
+        self._quick_tries = FIRST_RECORD_TRIES
 
     def handlers(self) -> dict[str, Handler]:
         """What both listeners serve."""
@@ -169,8 +173,10 @@ class Server:
             self._space.set_locked(record.state == "locked")
             try:
                 await self._directory.put(record)
+                self._quick_tries = 0
             except (XosError, OSError) as error:
                 log.info("the directory does not take our record: %s", error)
+                self._quick_tries = max(0, self._quick_tries - 1)
 
     async def _beats(self) -> None:
         told: tuple[str, int, bool] | None = None
@@ -188,6 +194,8 @@ class Server:
                     if record.state != (told[0] if told is not None else "online"):
                         log.warning("this object server is %s; %d MiB are free", record.state, record.free_bytes >> 20)
                     told = news
+                    break
+                if self._quick_tries:
                     break
             await self._beat()
 

@@ -79,6 +79,8 @@ LATE_AGAIN_S = 3600.0
 MRCS_TOLD_MAX = 64
 SYNC_WAIT_S = 1.0
 """A write waits so long for the sync that it has asked for. Then it is answered without: a write that times out loses its bytes."""
+NEW_STORE_S = 10
+"""The MRCs learn of a new store within this time, unless the directory is down."""
 
 
 class Service:
@@ -298,6 +300,10 @@ class Service:
                 spoils=Spoils(capability.snapshot, spoilt, empties=anew),
                 create=end > 0 or any(length for _at, length in reach) or (anew and is_lost(capability, number, self._since)),
             )
+        except FsError as error:
+            if error.errno == LOST:  # the writer asks for one new capability, which must already be for this store
+                await self._judged.wait_heard(capability.mrc, min(NEW_STORE_S, self._since + NEW_STORE_S - time.time()))
+            raise
         finally:
             self._on_change(key, (*reach, *spoilt))
         return self._written(found, boot)

@@ -21,12 +21,11 @@ from xtreemos.xtreemfs.model import NUMBER_BITS, STORED_BYTES, SUM_BYTES, WIDTH_
 from xtreemos.xtreemfs.mrc.fsck.picture import Picture, Problem, Repair
 from xtreemos.xtreemfs.mrc.fsck.rows import ask_size
 from xtreemos.xtreemfs.mrc.fsck.rules import find_home
-from xtreemos.xtreemfs.mrc.machine import ahead, history, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, history, osd_stores, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.copies import strike
 from xtreemos.xtreemfs.mrc.machine.model import LOST, ROOT_NUMBER, Inode
 from xtreemos.xtreemfs.mrc.machine.state import State
-from xtreemos.xtreemfs.mrc.osd_selection import columns_before
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
 LAYOUT_VERSION: Final = 1
@@ -138,10 +137,10 @@ def _missing(seen: Picture, state: State, columns: Columns, volumes: Mapping[int
                 yield _bare(name, inode, _current(state, ino, held.get(ino, {})), policy, sorted(columns.rows))
             continue
         copies = [msgspec.structs.replace(layout, replicas=(replica,)) for replica in layout.replicas]
-        yield from _of_copies([list(_missing_in(name, inode, copy, columns, there, lost)) for copy in copies], layout, columns)
+        yield from _of_copies([list(_missing_in(state, name, inode, copy, columns, there, lost)) for copy in copies], layout, columns)
 
 
-def _missing_in(name: str, inode: Inode, layout: Layout, columns: Columns, there: Places, lost: Places) -> Iterator[Finding]:
+def _missing_in(state: State, name: str, inode: Inode, layout: Layout, columns: Columns, there: Places, lost: Places) -> Iterator[Finding]:
     """Tell what one copy of a file lacks: the only one of this layout."""
     ino, (replica,) = inode.ino, layout.replicas
     unknown = sorted({osd for osd in replica.osds if osd not in columns.rows and osd not in columns.silent})
@@ -154,7 +153,7 @@ def _missing_in(name: str, inode: Inode, layout: Layout, columns: Columns, there
     for osd, _ino, column in sorted(places & columns.damaged - lost):
         yield Finding(f"{name}: column {column} is damaged on {osd}", ino)
     asked = columns.silent.isdisjoint(replica.osds)
-    before = columns_before(layout, inode, columns.since)
+    before = osd_stores.columns_before(state.kv, inode, layout, columns.since)
     gone = sorted({(replica.osds[column], ino, column) for column in before if replica.osds[column] in columns.rows} - there - lost)
     for osd, _ino, column in gone:
         yield Finding(f"{name}: column {column} was on disks that {osd} does not have any more", ino)

@@ -333,6 +333,8 @@ class Synced(Command, frozen=True, array_like=True, tag=29):
 
     rows: tuple[tuple[str, str, int], ...]
     """OSD, boot, number."""
+    stores: tuple[tuple[str, int, int], ...] = ()
+    """Rows of `osd_stores`. Releases before 0.6 ignore this field."""
 
 
 class Strike(Command, frozen=True, array_like=True, tag=30):

@@ -34,7 +34,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `S` | OSD, 0, ino 8 | `Struck` | a copy there that was struck out: to be repaired or deleted when the OSD is back; the file's `Cold` says the same |
 | `P` | id 4, hash 12 | number of files 8, bytes of removed ones 16 (raw), then replication factor and replicas | the index of files by machine: one row for each placement, see `placements` |
 | `p` | id 4, hash 12, ino 8 | "" | the files of a placement, with removed ones that a snapshot has |
-| `m` | word | raw | `seq`: last command applied (8), `indexed`: last command that the index covers (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last, `history`: `history.History` |
+| `m` | word | raw | `seq`: last command applied (8), `indexed`: last command that the index covers (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last, `history`: `history.History`, `stores`: see `osd_stores` |
 """
 
 from __future__ import annotations
@@ -73,6 +73,7 @@ PROMISE, PROMISED, REPLY, BELOW, RESERVED, DONE, STRUCK = b"r", b"R", b"a", b"b"
 WORD, SEQ, EPOCH, FORMAT_KEY, SYNCED, ERAS = b"m", b"mseq", b"mepoch", b"mformat", b"msynced", b"meras"
 PLACEMENT, PLACED, INDEXED = b"P", b"p", b"mindexed"
 HISTORY: Final = b"mhistory"
+OSD_STORES: Final = b"mstores"
 LOCK_MARKS: Final = b"L"
 END: Final = b"\xff"
 """No table has keys from here on. The store keeps its checksum there (`store.checksum`)."""

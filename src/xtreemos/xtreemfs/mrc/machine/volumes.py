@@ -12,7 +12,7 @@ import msgspec
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.model import FIRST_COOKIE, FIRST_PRINCIPAL, NUMBER_BITS, Era, make_ino
-from xtreemos.xtreemfs.mrc.machine import ahead, checkpoint_locks, history, past, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, checkpoint_locks, history, osd_stores, past, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import (
     DIRECTORY_BYTES,
@@ -305,6 +305,8 @@ def synced(state: State, c: do.Synced) -> None:
     """See `commands.Synced`."""
     held = schema.to_synced(state.kv.get(schema.SYNCED)) | {osd: Synced(boot, seq) for osd, boot, seq in c.rows}
     state.kv.put(schema.SYNCED, msgspec.msgpack.encode(held))
+    if c.stores:
+        osd_stores.note(state.kv, c.stores)
 
 
 def deleted(state: State, c: do.Deleted) -> None:

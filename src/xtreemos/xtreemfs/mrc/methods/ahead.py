@@ -21,14 +21,13 @@ from xtreemos.xtreemfs.lease.model import Given, How, Need
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, BlockCapability, Capability, Layout, Level, make_ino, volume_of
 from xtreemos.xtreemfs.mrc.machine import ahead as machine_ahead
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import rights, views
+from xtreemos.xtreemfs.mrc.machine import osd_stores, rights, views
 from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode, Usage
 from xtreemos.xtreemfs.mrc.machine.names import NOREPLACE, Moved
 from xtreemos.xtreemfs.mrc.methods.core import CAPABILITY_S, Core
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX, listing_of
 from xtreemos.xtreemfs.mrc.methods.replay import replay_needs
 from xtreemos.xtreemfs.mrc.methods.sessions import Opening
-from xtreemos.xtreemfs.mrc.osd_selection import columns_from_now
 from xtreemos.xtreemfs.mrc.reply_queue import Allowed, Plan
 from xtreemos.xtreemfs.protocol import async_metadata as pa
 
@@ -217,7 +216,7 @@ class Making:
                 count = min(count, end - ino)
                 keys = tuple(core.keys.of_group(volume, one) for one in range(ino, ino + count, GROUP_FILES))
             now_s = int(time.time())
-            since = columns_from_now(layout, now_s, core.directory.state.osds) if core.takes_since.get(client) else ()
+            since = osd_stores.columns_from_now(layout, now_s, core.directory.state.osds) if core.takes_since.get(client) else ()
             one = Capability(
                 core.vo, core.group, client, node, ino, "w", epoch, layout.version, layout.stored(share.bytes), now_s + CAPABILITY_S, since
             )

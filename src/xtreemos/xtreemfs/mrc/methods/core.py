@@ -43,12 +43,12 @@ from xtreemos.xtreemfs.mrc.executed import Executed
 from xtreemos.xtreemfs.mrc.keys import Keys
 from xtreemos.xtreemfs.mrc.leases import LeaseDriver
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import past, placements, quota, replies, schema
+from xtreemos.xtreemfs.mrc.machine import osd_stores, past, placements, quota, replies, schema
 from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine.apply import Outcome
 from xtreemos.xtreemfs.mrc.machine.model import LOST, READ, SEARCH, WRITE, Cred, Inode, Reply, Volume
 from xtreemos.xtreemfs.mrc.machine.state import State
-from xtreemos.xtreemfs.mrc.osd_selection import columns_since, keeps_snapshots, then
+from xtreemos.xtreemfs.mrc.osd_selection import keeps_snapshots, then
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
 from xtreemos.xtreemfs.mrc.repair.wanted import wished
 from xtreemos.xtreemfs.mrc.roster import Roster
@@ -364,6 +364,15 @@ class Core:
         """Return what a change has answered before, None if it was not done. ChangeUnknown: it cannot be known."""
         return replies.find(self.state, client, once.life, once.number) if once is not None else None
 
+    def columns_since(self, inode: Inode, layout: Layout, now_s: int) -> tuple[int, ...]:
+        """Return `Capability.since` of a file."""
+        return osd_stores.columns_since(self.journal.store.kv, inode, layout, now_s, self.directory.state.osds)
+
+    def went_with_disk(self, inode: Inode, layout: Layout, column: int, osd: str) -> bool:
+        """Tell whether a column that an object server does not have is lost, and no hole."""
+        record = self.directory.state.osds.get(osd)
+        return record is not None and osd_stores.went_with_disk(self.journal.store.kv, inode, layout, column, osd, record.since)
+
     @staticmethod
     def now_ns(told: int) -> int:
         """Return the time to use for what a client says is now: it follows our clock, unless it is of an older version. What it does itself has to fit in."""
@@ -405,7 +414,7 @@ class Core:
                     layout_version=layout.version,
                     quota_bytes=layout.stored(self._reach(inode)) if mode == "w" else 0,
                     expires_at=(now_s if checked else self._writable_at.get(client, {}).get(inode.ino, self._began_at)) + CAPABILITY_S,
-                    since=columns_since(layout, inode, now_s, self.directory.state.osds) if self.takes_since.get(client) else (),
+                    since=self.columns_since(inode, layout, now_s) if self.takes_since.get(client) else (),
                     snapshot=snapshot,
                 ),
                 keeps=not snapshot or keeps_snapshots(layout, self.directory.state.osds),

@@ -343,7 +343,7 @@ class Repairing:
 
         def may_lack(placement: Placement) -> bool:
             record = core.volumes.get(placement.volume)
-            return record is not None and self._missing.may_lack(placement.osds, record.created_at, fleet)
+            return record is not None and self._missing.may_lack(core.journal.store.kv, placement.osds, record.created_at, fleet)
 
         for count, ino in enumerate(core.files_at(may_lack), 1):
             if (file := self._copier.find(ino)) is not None:

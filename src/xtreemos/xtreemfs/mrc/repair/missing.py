@@ -10,10 +10,11 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
+import msgspec
+
 from xtreemos.errors import XosError
-from xtreemos.xtreemfs.auth.capability import is_before
 from xtreemos.xtreemfs.model import OsdRecord
-from xtreemos.xtreemfs.mrc.machine import past
+from xtreemos.xtreemfs.mrc.machine import osd_stores, past
 from xtreemos.xtreemfs.mrc.machine.kv import Kv
 from xtreemos.xtreemfs.mrc.machine.placements import File
 from xtreemos.xtreemfs.mrc.osds import Osds
@@ -40,23 +41,23 @@ class Missing:
         self._unsure: set[str] = set()
         """OSDs of which not all is known this time."""
 
-    def _is_doubted(self, record: OsdRecord | None, made_s: int) -> bool:
+    def _is_doubted(self, kv: Kv, record: OsdRecord | None, born_ns: int) -> bool:
         if record is None or self._sure.get(record.node) == _disks_of(record):
             return False
-        return record.state == "failing" or is_before(made_s, record.since)
+        return record.state == "failing" or osd_stores.predates(kv, born_ns, record.node, record.since)
 
-    def may_lack(self, osds: Iterable[str], made_s: int, fleet: Fleet) -> bool:
+    def may_lack(self, kv: Kv, osds: Iterable[str], made_s: int, fleet: Fleet) -> bool:
         """Tell whether files on these OSDs, in a volume that was made at `made_s`, may have to be asked for now."""
-        doubted = {osd for osd in osds if self._is_doubted(fleet.records.get(osd), made_s)}
+        doubted = {osd for osd in osds if self._is_doubted(kv, fleet.records.get(osd), made_s * 10**9)}
         self._unsure |= {osd for osd in doubted if not fleet.is_heard(osd)}
         return any(map(fleet.is_heard, doubted))
 
     def note(self, kv: Kv, file: File, fleet: Fleet) -> None:
         """Look at a file: it may have to be asked for."""
-        made_s, size = file.inode.btime_ns // 10**9, past.largest_size(kv, file.inode)
+        size = past.largest_size(kv, file.inode)
         for column, osds in enumerate(file.layout.columns()):
             for osd in osds if file.layout.column_bytes(size, column) else ():
-                if self._is_doubted(fleet.records.get(osd), made_s):
+                if self._is_doubted(kv, fleet.records.get(osd), file.inode.btime_ns):
                     self._rows.setdefault(osd, []).append(FenceRow(file.inode.ino, 0, column))
 
     async def ask(self, fleet: Fleet, *, all_told: bool = False) -> list[tuple[str, int]]:
@@ -79,9 +80,10 @@ class Missing:
 
     async def is_gone(self, kv: Kv, file: File, record: OsdRecord, column: int) -> bool:
         """Tell whether a column went with a disk that its server has given up. XosError: the server does not say."""
-        if not is_before(file.inode.btime_ns // 10**9, record.since):
+        largest = msgspec.structs.replace(file.inode, size=past.largest_size(kv, file.inode))
+        if not osd_stores.went_with_disk(kv, largest, file.layout, column, record.node, record.since):
             return False
-        rows = [FenceRow(file.inode.ino, 0, column)] if file.layout.column_bytes(past.largest_size(kv, file.inode), column) else []
+        rows = [FenceRow(file.inode.ino, 0, column)]
         return any(digest == NO_COLUMN for _ino, digest in await self._lacking(record.node, rows))
 
     async def length(self, osd: str, ino: int, column: int) -> int:

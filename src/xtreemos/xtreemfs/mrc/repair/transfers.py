@@ -14,7 +14,6 @@ import msgspec
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.xtreemfs.errors import FsError, errno_of
 from xtreemos.xtreemfs.model import Capability, Replica, SessionToken
-from xtreemos.xtreemfs.mrc import osd_selection
 from xtreemos.xtreemfs.mrc.machine import past
 from xtreemos.xtreemfs.mrc.machine.placements import File
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -176,7 +175,7 @@ def rights_to_copy(core: Core, file: File, node: str, *, ahead: int = 0) -> Righ
         layout_version=file.layout.version + ahead,
         quota_bytes=0,
         expires_at=now_s + RIGHTS_S,
-        since=osd_selection.columns_since(file.layout, largest, now_s, core.directory.state.osds),
+        since=core.columns_since(largest, file.layout, now_s),
     )
     session = SessionToken(core.vo, core.group, COPIER, node, (now_s + RIGHTS_S) * 1000)
     return Rights(core.signer.capability(capability), core.signer.session(session))

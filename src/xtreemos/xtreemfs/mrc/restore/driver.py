@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from xtreemos.errors import XosError
-from xtreemos.xtreemfs.auth.capability import Verifier, is_before
+from xtreemos.xtreemfs.auth.capability import Verifier
 from xtreemos.xtreemfs.errors import CapabilityRefused, FsError
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Layout, volume_of
@@ -163,8 +163,8 @@ class Restore:
             except XosError as error:
                 self._silent[osd] = time.monotonic()
                 raise _unanswered(osd) from error
-            is_on_lost_disk = is_before(inode.btime_ns // 10**9, records[osd].since) and layout.column_bytes(inode.size, column)
-            return ColumnState("unknown") if found.state == "absent" and is_on_lost_disk else found
+            is_lost = found.state == "absent" and self._core.went_with_disk(inode, layout, column, osd)
+            return ColumnState("unknown") if is_lost else found
 
         return [[await state_of(osd, column) for column, osd in enumerate(replica.osds)] for replica in layout.replicas]
 
