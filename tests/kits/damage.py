@@ -45,9 +45,7 @@ _KINDS = {
     Fate("logs", "copied from another core node"): "node/fs/*/mrc/log/*",
     Fate("stores", "copied from the primary"): "node/fs/*/standby/*/log/*",
     Fate("stores", "rebuilt from the columns"): "node/fs/*/osd/marks/*",
-    Fate(
-        "logs", "copied from another replica; no test puts back a column that was overwritten in place"
-    ): "node/fs/*/osd/columns/*",
+    Fate("logs", "copied from another replica"): "node/fs/*/osd/columns/*",
     Fate("stores", "`xos vo audit --verify` finds a changed entry; `xos health` does not"): """node/vo/*/*.jsonl
         node/fs/*/*/audit*.jsonl node/fs/*/standby/*/audit*.jsonl""",
     REWRITTEN: """bin/* node/services.json node/fabric/nats.conf node/ssh/*/* node/vo/*/site/*.pem node/vo/*/site/nats.conf

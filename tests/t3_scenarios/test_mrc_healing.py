@@ -637,3 +637,25 @@ def test_repair_reads_only_the_files_that_need_it_and_stays_within_its_bandwidth
             assert sum(waits) >= (len(there) - 1) * 10 - 1 > 0
 
     with_osds(tmp_path, use, *NODES)
+
+
+@pytest.mark.parametrize("older_bytes", [3 * SUM_BYTES + 9, 3 * SUM_BYTES, 4 * SUM_BYTES], ids=["as long", "shorter", "longer"])
+def test_an_older_copy_of_a_column_with_its_checksums_is_reported_and_heals(tmp_path, older_bytes):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            ino = await world.write("f", os.urandom(older_bytes))
+            await world.settle()
+            column = path_of(osds, ino, "n1")
+            older = {path: path.read_bytes() for path in (column, column.with_name(column.name + ".sums"))}
+            await world.change(ino, 0, os.urandom(3 * SUM_BYTES + 9), anew=True)
+            await world.settle()
+            await osds.end("n1")
+            for path, data in older.items():
+                path.write_bytes(data)
+            await osds.begin("n1")
+            assert await world.scrub() == {ino}
+            await until(lambda: column.exists() and column.read_bytes() == world.contents[ino])
+            await world.wait_health(is_whole)
+            await world.check_all()
+
+    with_osds(tmp_path, use, "n1", "n2")

@@ -4,6 +4,7 @@ Beside a change others may read: such a reader may meet a block between its byte
 What a mismatch *means* (damage, or a torn write after a crash) is not known here: `trusted` is set by the caller that knows what was synced.
 
 The sums file begins with a header that holds the file's fence: it is written before the first change of a new epoch and synced with it.
+The header also has a stamp that grows with each change. The column's mark repeats it, which reveals an older copy of both files.
 Whatever fails in the middle of a change (no space, a bad disk) leaves bytes of unknown content behind; their sums are made anew from what
 is there, so that a failed write is no damage. If that fails too, `trusted` ends.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
+import time
 from array import array
 from collections.abc import Iterable
 
@@ -35,6 +37,8 @@ _CHECK = struct.Struct("<I")
 _OWNER = struct.Struct("<QH")
 """Whose sums these are, with a check of its own, behind the header: an older program does not write it, and reads over it."""
 _MAGIC = b"XOSUMS1\n"
+_STAMP_AT = 256
+_STAMP_BYTES = 12  # a number and its CRC-32
 
 
 class Mismatch(Exception):  # not an error of ours: it may be a race, a torn write or damage
@@ -49,6 +53,22 @@ def header_of(key: Key, fence: Fence) -> bytes:
     """Return the contents of one header slot of a sums file."""
     head, owner = _HEADER.pack(_MAGIC, fence.epoch, fence.layout_version), _OWNER.pack(*key)
     return head + _CHECK.pack(crc32(head)) + owner + _CHECK.pack(crc32(owner))
+
+
+def _stamp(number: int) -> bytes:
+    raw = number.to_bytes(8, "big")
+    return raw + _CHECK.pack(crc32(raw))
+
+
+def _stamp_number(raw: bytes) -> int:
+    """Return 0 for a missing or damaged stamp."""
+    number = int.from_bytes(raw[:8], "big")
+    return number if raw == _stamp(number) else 0
+
+
+def is_outdated(sums: File, marked: bytes) -> bool:
+    """Tell whether a file of sums is from before the stamp in its column's mark."""
+    return bool(marked) and 0 < _stamp_number(sums.pread(_STAMP_BYTES, _STAMP_AT) or b"") < _stamp_number(marked)
 
 
 def _header(raw: bytes) -> Fence | None:
@@ -87,6 +107,8 @@ class Column:
         self.counted_bytes = self.taken_bytes()
         """So much of it is in the count of what all columns take, see `Space.count`."""
         self._slot = 1
+        self.stamp = b""
+        """That of the last change, as it is stored."""
         self.fence = self._read_header() if fence is None else fence
         if not self.trusted:
             taken, end = self.sums.size()[0], HEADER_BYTES + 4 * -(-self.length // SUM_BYTES)
@@ -128,6 +150,7 @@ class Column:
 
     def _read_header(self) -> Fence:
         raw = self.sums.pread(HEADER_BYTES, 0) or b""
+        self.stamp = raw[_STAMP_AT : _STAMP_AT + _STAMP_BYTES]
         found = [(fence, slot) for slot in (0, 1) if (fence := _header(raw[slot * SLOT_BYTES :])) is not None]
         if not found:
             self.headless = True  # the sums are another matter: each is judged by its block
@@ -143,6 +166,12 @@ class Column:
             return
         self.sums.pwrite(header_of(self.key, raised), (1 - self._slot) * SLOT_BYTES)
         self._slot, self.fence, self.headless = 1 - self._slot, raised, False
+
+    def raise_stamp(self) -> None:
+        """Note a change; durable with the next sync. The clock keeps the stamp growing after it was damaged."""
+        stamp = _stamp(max(_stamp_number(self.stamp) + 1, time.time_ns()))
+        self.sums.pwrite(stamp, _STAMP_AT)
+        self.stamp = stamp
 
     # -------------------------------------------------------------------------------------------------------------- sums
 

@@ -14,7 +14,7 @@ from typing import Final
 from xtreemos.xtreemfs.auth.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import SUM_BYTES, WIDTH_MAX
-from xtreemos.xtreemfs.osd.column import HEADER_BYTES, Column
+from xtreemos.xtreemfs.osd.column import HEADER_BYTES, Column, is_outdated
 from xtreemos.xtreemfs.osd.files import Disk, File
 from xtreemos.xtreemfs.osd.ledger import Ledger
 from xtreemos.xtreemfs.osd.marks import (
@@ -92,6 +92,8 @@ class DiskStore:
             opened.callback(sums.close)
             if mark is None or not sums.size()[0]:
                 self.new_names.add(key)  # as far as we know: a process before us may have been killed before it synced them
+            if mark is not None and is_outdated(sums, mark.stamp):
+                raise FsError(errno.EIO, f"column {key.column} of file {key.ino:x} is an older copy")
             column = Column(key, data, sums, trusted=trusted, lent=lent)
             if column.owner not in (None, key):
                 raise FsError(
@@ -171,7 +173,9 @@ class DiskStore:
     def rows_before_change(self, key: Key) -> Rows:
         """Rows that must be durable before a change of this column; then call `ledger.marked` and `ledger.changed`."""
         mark = None if self.ledger.is_listed(key) else self.marks.mark(key)
-        return {mark_row(key): encode(Mark(clean=False, length=0))} if self.ledger.mark_needed(key, mark) else {}
+        if not self.ledger.mark_needed(key, mark):
+            return {}
+        return {mark_row(key): encode(Mark(clean=False, length=0, stamp=mark.stamp if mark is not None else b""))}
 
     def sync(self, key: Key, column: Column) -> None:
         """Make a column durable, name included (in a thread; the ledger is told by the caller)."""
@@ -180,9 +184,9 @@ class DiskStore:
             self.disk.sync_names(data_name(key).partition("/")[0])
             self.new_names.discard(key)
 
-    def clean_rows(self, columns: Iterable[tuple[Key, int]]) -> Rows:
-        """Rows that mark columns of these lengths clean."""
-        return {mark_row(key): encode(Mark(clean=True, length=length)) for key, length in columns}
+    def clean_rows(self, columns: Iterable[tuple[Key, int, bytes]]) -> Rows:
+        """Rows that mark columns of these lengths and stamps clean."""
+        return {mark_row(key): encode(Mark(clean=True, length=length, stamp=stamp)) for key, length, stamp in columns}
 
     def recover(self, column: Column, at: int) -> tuple[int, list[int]]:
         """Compare a piece of a column that was found dirty with its sums and take what does not fit: (where to go on, the blocks).
@@ -194,6 +198,8 @@ class DiskStore:
         if at < column.length:
             at, bad = column.check(at)
             column.retake(bad)
+            if bad:  # a passthrough descriptor has written them
+                column.raise_stamp()
         column.recovered(at)
         return at, bad
 
@@ -207,6 +213,8 @@ class DiskStore:
         mark = self.marks.mark(key)
         if mark is None or not mark.clean or mark.pack or self.disk.is_lent(data_name(key)):
             return False
+        if self._is_outdated(key, mark):  # all its blocks fit their sums
+            return False
         data = self.disk.open(data_name(key), create=False)
         if data is None:
             return False
@@ -218,6 +226,12 @@ class DiskStore:
             return True
         finally:
             data.close()
+
+    def _is_outdated(self, key: Key, mark: Mark) -> bool:
+        if (sums := self.disk.open(sums_name(key), create=False)) is None:
+            return False
+        with contextlib.closing(sums):
+            return is_outdated(sums, mark.stamp)
 
     def _has_sums(self, key: Key, length: int) -> bool:
         """Whether a column's sums reach to this length. A block with neither bytes nor a sum would read as a hole."""

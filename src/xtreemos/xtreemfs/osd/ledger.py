@@ -30,6 +30,8 @@ class _State:
     settling: bool = False
     lent: bool = False
     """A descriptor for writing was handed out and may still be in use."""
+    stamp: bytes = b""
+    """`Column.stamp` when the column was closed."""
 
 
 class Ledger:
@@ -90,6 +92,15 @@ class Ledger:
         state = self._dirty.get(key)
         if state is not None:
             state.done = state.changes
+
+    def closed(self, key: Key, stamp: bytes) -> None:
+        """A column was closed with this stamp, which its clean mark will need."""
+        if key in self._dirty:
+            self._dirty[key].stamp = stamp
+
+    def stamp(self, key: Key) -> bytes:
+        """Return what `closed` has noted of a dirty column."""
+        return self._dirty[key].stamp
 
     def lend(self, key: Key, *, lent: bool) -> None:
         """A descriptor for writing is out, or is back."""

@@ -60,6 +60,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     at: int = 0
     check: int = 0
     """Of a packed column: a CRC-32 of the key and the fields above. Such a mark is the only way to the bytes, and LMDB has no checksums."""
+    stamp: bytes = b""
+    """`Column.stamp` when the column was last clean. Releases before 0.6 ignore and drop it."""
 
 
 class Scrubbed(msgspec.Struct, frozen=True, array_like=True):

@@ -197,6 +197,7 @@ class Store(Threads):
         if entry.column is not None and entry.shelf is not None:
             if key in self.right:
                 self.right[key] = entry.column.length
+            entry.shelf.ledger.closed(key, entry.column.stamp)
             self.space.count(entry.shelf, entry.column)
             entry.column.close()
             entry.column = None
@@ -357,6 +358,7 @@ class Store(Threads):
     @staticmethod
     def _work(column: Column, raised: Fence, work: Callable[[Column], None]) -> None:
         column.raise_fence(raised)
+        column.raise_stamp()
         work(column)
 
     async def _ready_to_change(self, entry: Entry, shelf: DiskStore, spoils: Spoils) -> Column:
@@ -561,7 +563,7 @@ class Store(Threads):
         key, column = entry.key, await self.thread(shelf.unpack, entry.column)
         try:
             if is_clean:
-                await self.commit(shelf, dict(shelf.clean_rows([(key, column.length)])))
+                await self.commit(shelf, dict(shelf.clean_rows([(key, column.length, column.stamp)])))
             else:
                 await self.begin_change(entry, shelf)
                 shelf.ledger.finished(key)
@@ -694,31 +696,31 @@ class Store(Threads):
 
     async def settle(self, shelf: DiskStore, *, quiet_s: float) -> int:
         """Give clean marks to columns that were synced and had no change for `quiet_s`; returns how many."""
-        lengths, unknown = dict[Key, int](), list[Key]()
+        clean, unknown = dict[Key, tuple[Key, int, bytes]](), list[Key]()
         for key in shelf.ledger.settling(self.monotonic() - quiet_s, self.unsure(shelf)):
             column = self.opened(key)
             if column is not None and column.trusted:
-                lengths[key] = column.length
+                clean[key] = key, column.length, column.stamp
             elif key in self.right and column is None:
-                lengths[key] = self.right[key]
+                clean[key] = key, self.right[key], shelf.ledger.stamp(key)
             else:
                 unknown.append(key)
         shelf.ledger.settled(unknown, durable=False)
         durable = False
         try:
-            await self.commit(shelf, {**shelf.clean_rows(lengths.items()), **self.space.rows(shelf)})
+            await self.commit(shelf, {**shelf.clean_rows(clean.values()), **self.space.rows(shelf)})
             durable = True
         except OSError as error:
             log.warning("clean marks could not be written: %s", error)
             self.space.refused(shelf)
         finally:
-            shelf.ledger.settled(lengths, durable=durable)
+            shelf.ledger.settled(clean, durable=durable)
             if durable:
-                for key in lengths:
+                for key in clean:
                     self.right.pop(key, None)
             self._settled.set()
             self._settled = asyncio.Event()
-        return len(lengths) if durable else 0
+        return len(clean) if durable else 0
 
     async def sync_all(self, shelf: DiskStore, *, older_s: float) -> None:
         """Make everything on a disk durable, as the kernel would sooner or later; what changed meanwhile counts as not synced."""

@@ -93,7 +93,7 @@ class Run:
 
     def settle(self, _key, _told):
         keys = self.shelf.ledger.settling(1.0)
-        self.table.commit(self.shelf.clean_rows((key, self.columns[key].length) for key in keys))
+        self.table.commit(self.shelf.clean_rows((key, self.columns[key].length, self.columns[key].stamp) for key in keys))
         self.shelf.ledger.settled(keys, durable=True)
 
     def sync_all(self, _key, _told):

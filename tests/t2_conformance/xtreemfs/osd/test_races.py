@@ -12,7 +12,7 @@ from kits.osdstore import DATA, FREE, KEY, run
 from xtreemos.xtreemfs.auth.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import SUM_BYTES
-from xtreemos.xtreemfs.osd.column import STEP_BYTES
+from xtreemos.xtreemfs.osd.column import HEADER_BYTES, STEP_BYTES
 from xtreemos.xtreemfs.osd.maintenance import Scrub
 from xtreemos.xtreemfs.osd.model import Key, data_name
 from xtreemos.xtreemfs.osd.passthrough import PassthroughDescriptors
@@ -99,7 +99,8 @@ def test_a_column_whose_sums_could_not_be_made_anew_is_not_trusted_when_it_is_op
     async def use(kit):
         await kit.write(0, DATA)
         sums = (await column_of(kit)).sums
-        sums.pwrite, pwrite = failing(errno.EIO), sums.pwrite
+        pwrite = sums.pwrite
+        sums.pwrite = lambda data, at: (pwrite if at < HEADER_BYTES else failing(errno.EIO))(data, at)
         with pytest.raises(FsError):
             await kit.write(0, DATA[::-1])
         sums.pwrite = pwrite
