@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from random import Random
@@ -13,6 +14,7 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
+from xtreemos.xtreemfs import health
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.methods import core
@@ -212,3 +214,18 @@ def test_a_member_is_told_how_many_files_of_their_own_volumes_would_be_lost(tmp_
             assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, osd), Only) == Only(0, 0)
 
     with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_a_server_that_answers_is_not_down_although_its_record_is_from_before_an_outage(tmp_path):
+    async def use(osds):
+        records = [osds.servers[name].record() for name in ("n2", "n3")]
+        osds.servers["n2"]._beat = lambda: asyncio.sleep(0)  # it has not reached the directory again yet
+        await osds.end("n3")
+        for record in records:
+            await osds.directory.put(msgspec.structs.replace(record, beat_at=record.beat_at - 86_400))
+        async with World(osds).running() as world:
+            await until(lambda: world.server.core.roster.beats.silent() == {"n3"})
+            found = health.report(world.server.core.directory.state, {"n1": await world.health()}, time.time())
+            assert [disk.node for disk in found.disks if not disk.is_up] == ["n3"]
+
+    with_osds(tmp_path, use, "n1", "n2", "n3")

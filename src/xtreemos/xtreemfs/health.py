@@ -87,7 +87,8 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
     """Combine the directory's records with the answers of the metadata servers."""
     rows = list(answers.values())
     files = FileCounts(**{name: sum(getattr(row.files, name) for row in rows) for name in FileCounts.__struct_fields__})
-    disks = tuple(_disk(state.osds[node], now_s) for node in sorted(state.osds))
+    answered = {osd for row in rows for osd in row.answered}
+    disks = tuple(_disk(state.osds[node], now_s, has_answered=node in answered) for node in sorted(state.osds))
     silent = tuple(sorted(set(state.mrcs_in_use()) - answers.keys()))
     problems = [one.text for one in findings_in(silent, files, disks)]
     problems[len(silent) : len(silent)] = sorted({row.lack_of_room for row in rows if row.lack_of_room})
@@ -129,7 +130,9 @@ def findings_in(silent: Iterable[str], files: FileCounts, disks: Iterable[Disk])
             yield from _disk_findings(disk)
 
 
-def _disk(record: OsdRecord, now_s: float) -> Disk:
+def _disk(record: OsdRecord, now_s: float, *, has_answered: bool) -> Disk:
+    if has_answered:
+        record = msgspec.structs.replace(record, beat_at=int(now_s))
     says, state = record.scrubbed_at >= 0, record.state_at(now_s)
     return Disk(
         node=record.node,

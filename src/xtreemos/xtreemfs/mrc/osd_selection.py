@@ -43,6 +43,13 @@ class Beats:
             known.update((record.node, (record.beat_at, self._listened_s - (newest - record.beat_at))) for record in new)
             self._heard = OrderedDict(sorted(known.items(), key=lambda row: row[1][1]))
 
+    def note_answer(self, node: str) -> None:
+        """An OSD has answered a call, however old its record is: after an outage of the directory, each needs time for its next beat."""
+        if node in self._heard:
+            self._heard[node] = self._heard[node][0], self._listened_s
+            self._heard.move_to_end(node)
+            self._silent = {}
+
     def forget(self, nodes: Iterable[str]) -> None:
         """Stop waiting for the heartbeats of these OSDs."""
         self._silent = {}

@@ -60,3 +60,5 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """Why the server's own disk is too full for snapshots, if it is."""
     named: tuple[tuple[int, str], ...] = ()
     """Rows (inode, VOLUME/FOLDER/NAME) for `AskHealth.inos`."""
+    answered: tuple[str, ...] = ()
+    """Object servers that have just answered the restarted server. Their records may be from before an outage of the directory."""

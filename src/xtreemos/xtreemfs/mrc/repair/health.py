@@ -60,6 +60,7 @@ class Reporting:
             paths=tuple(paths),
             lack_of_room=lack_of_room(core),
             named=tuple(named.items()),
+            answered=self._restore.answered(LATE_S),
         )
         return await core.leasing.ordered(found, call)
 

@@ -51,7 +51,8 @@ class Restore:
         self._forgotten = history.read(core.journal.store.kv).forgotten
         self._began_ns = time.time_ns()
         self._written = {ino for ino, _client, _row in core.state.writers()}
-        self._heard: set[str] = set()
+        self._heard: dict[str, float] = {}
+        """Object server -> when it has answered the first question."""
         self._asking: dict[str, tuple[asyncio.Task[None], float]] = {}
         """Object server -> the question that is under way, and until when files wait for it."""
         self._unheard: set[str] = set(core.roster.followed)
@@ -62,7 +63,7 @@ class Restore:
         self._counts = Counter[str]()
         self._lost: set[int] = set()
         self._tasks = background_tasks()
-        core.roster.watchers.append(lambda osds: self._unheard.update(set(osds) - self._heard))
+        core.roster.watchers.append(lambda osds: self._unheard.update(set(osds).difference(self._heard)))
         core.compare_by(self)
 
     async def run(self) -> None:
@@ -71,7 +72,7 @@ class Restore:
             if history.read(self._core.journal.store.kv).has_lost:
                 self._tasks.start(self._find_lost(), "looking for the files that a restore has lost")
             while True:
-                self._unheard &= self._core.roster.followed - self._heard
+                self._unheard &= self._core.roster.followed.difference(self._heard)
                 for osd in self._unheard:
                     if self._backoff.ready(osd, time.monotonic()):
                         self._ask(osd)
@@ -98,7 +99,8 @@ class Restore:
                     core.execute(do.Restored(gap))
                     log.warning("this metadata is older than the data on %s, as after a restore; each file is checked", osd)
                     self._forgotten, self._compared = history.read(core.journal.store.kv).forgotten, set()
-            self._heard.add(osd)
+            self._heard[osd] = time.monotonic()
+            core.roster.beats.note_answer(osd)
             self._backoff.answered(osd)
         except XosError as error:
             if self._backoff.failed(osd, time.monotonic()):
@@ -107,6 +109,10 @@ class Restore:
             del self._asking[osd]
             if not self._asking:
                 await self._probes.close()
+
+    def answered(self, within_s: float) -> tuple[str, ...]:
+        """Return the object servers whose first answer has come lately."""
+        return tuple(osd for osd, heard_s in self._heard.items() if time.monotonic() < heard_s + within_s)
 
     def _epochs_in(self, osd: str, proofs: Iterable[bytes]) -> Iterator[int]:
         for proof in proofs:
@@ -136,7 +142,7 @@ class Restore:
     async def before_use(self, ino: int) -> None:
         """Return when a file's metadata is not known to be older than its data. FsError(ETIMEDOUT): an object server does not say."""
         if self._unheard and not self._is_takeover and (found := self._old_file(ino)) is not None:
-            for task, until_s in [self._ask(osd) for osd in (found[1].osds & self._unheard) - self._heard]:
+            for task, until_s in [self._ask(osd) for osd in (found[1].osds & self._unheard).difference(self._heard)]:
                 if (left_s := until_s - time.monotonic()) > 0:
                     await asyncio.wait([task], timeout=left_s)
         while (forgotten := self._forgotten) is not None and (found := self._old_file(ino)) is not None:
