@@ -44,7 +44,6 @@ SLEEP_ALLOWED = {
     "node/ssh/leftovers.py": "`xos down` waits for processes that are not its children",
     "node/checkpoint/rollback/writer_exclusion.py": "the kernel has no wait for a file lock with a timeout",
     "cli/machine/cluster.py": "a drain asks again whether the remaining jobs can move",
-    "node/restore/installation.py": "the condition is a time: a new object store must be younger than the backup",
     "topics.py": "a door or server that comes back tells nobody; that wait has a deadline",
     "groups/copies.py": "a door that comes back tells nobody; and who waits for a random time finds that another one has written the snapshot",
     "groups/passive/member.py": "a primary says at intervals that it lives; a door that comes back tells nobody",

@@ -128,7 +128,9 @@ def test_a_member_whose_scrub_finds_a_changed_name_is_copied_anew(tmp_path, monk
             await group.until(lambda: group.record.node != GROUP)
             group.begin(GROUP)
         await group.until(lambda: any("is made anew" in line and "checksum" in line for line in caplog.messages))
-        await group.until(lambda: (server := group.running[group.record.node].server) and server.shipping.status()["copies"].get(victim))
+        await group.until(
+            lambda: (server := group.running[group.record.node].server) and server.shipping.status()["copies"].get(victim)
+        )
         await group.running.pop(victim).stop()
         with contextlib.closing(open_store(tmp_path / victim)) as store:
             assert schema.to_name(store.kv.get(schema.name_key(root, b"report-2"))).ino == made.entry.attr.ino

@@ -41,7 +41,9 @@ from xtreemos.xtreemfs.mrc.store.disk import Disk
 from xtreemos.xtreemfs.mrc.store.log_folder import LogFolder
 
 REPAIR: Final = "look at its disk; `xos fs fsck --repair` saves what can be read"
-RESTORE: Final = "look at its disk; restore a backup with `xos core restore`, or accept the changed value with `xos fs fsck --repair`"
+RESTORE: Final = (
+    "look at its disk; restore a backup with `xos core restore`, or accept the changed value with `xos fs fsck --repair`"
+)
 SCRUB_S: Final = 60.0
 SCRUB_PAUSES: Final = 100  # a large store rests so many times as long as its scrub took
 SCRUB_LEAVES: Final = 256  # in one step of a scrub: some milliseconds

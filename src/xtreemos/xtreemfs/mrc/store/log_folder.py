@@ -46,7 +46,9 @@ class LogFolder(FolderDisk):
     def refuse_shortened(self, committed: int) -> None:
         """Raise LogDamaged if the log has lost its end. `committed` is the store's last command, which the log had first."""
         names = [name for name in self.names() if name.startswith(logs.PREFIX)]
-        if not self._last or (names and names[-1] > self._last):  # an earlier release has gone on, or a crash came before the marker
+        if not self._last or (
+            names and names[-1] > self._last
+        ):  # an earlier release has gone on, or a crash came before the marker
             return
         if self._last not in names:
             fault = "is missing"

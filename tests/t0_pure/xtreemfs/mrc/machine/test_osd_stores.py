@@ -31,7 +31,9 @@ def see(kv, at_s, **since):
 
 
 def capability(kv, inode, osds, now_s):
-    return replace(Capability("demo", "n1", "", "", 2, "w", 1, 1, 0, 0), since=osd_stores.columns_since(kv, inode, LAYOUT, now_s, osds))
+    return replace(
+        Capability("demo", "n1", "", "", 2, "w", 1, 1, 0, 0), since=osd_stores.columns_since(kv, inode, LAYOUT, now_s, osds)
+    )
 
 
 @skews
