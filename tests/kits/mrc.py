@@ -265,6 +265,9 @@ class CutBase(MemoryKv):
     def copy_to(self, descriptor: int) -> None:
         raise NotImplementedError("its rows are at hand")
 
+    async def scrub(self) -> None:
+        """Rows in memory have no checksum."""
+
     def used_bytes(self) -> int:
         return sum(len(key) + len(value) for key, value in self.durable.items())
 
