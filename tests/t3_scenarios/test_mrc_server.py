@@ -1067,9 +1067,9 @@ def test_who_has_a_quota_of_their_own_is_told_its_size_and_what_is_left_of_it(tm
 
 
 async def silence(grid, osd):
-    """Have a server that knows an OSD as one that was not heard of for long."""
+    """Have a server that knows an OSD as one that was not heard of for long, and does not answer."""
     await grid.stop()
-    await grid.beat(osd, free_bytes=1 << 40, beat_at=int(time.time()) - 1000)
+    await grid.beat(osd, free_bytes=1 << 40, beat_at=int(time.time()) - 1000, socket=str(grid.folder / "nobody.sock"))
     await grid.start()
 
 
