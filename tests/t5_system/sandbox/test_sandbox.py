@@ -154,6 +154,35 @@ def test_the_filter_refuses_what_leads_out(kit):
     }
 
 
+# The type 0x7000 is invalid. So the kernel answers EINVAL to each call that passes the filter, whichever families it has.
+FAMILIES = """
+import mmap, struct
+def refused(call, family):
+    ctypes.set_errno(0)
+    return libc.syscall(call, ctypes.c_ulong(family), 0x7000, 0, None) == -1 and ctypes.get_errno() == errno.EAFNOSUPPORT
+for call in (41, 53):  # socket, socketpair
+    print([family for family in (*range(64), 1 << 32 | 38) if not refused(call, family)])
+for family in (1, 2, 16):
+    made = libc.socket(family, 2, 0)
+    assert made >= 0 and libc.close(made) == 0
+page = mmap.mmap(-1, 4096, flags=mmap.MAP_PRIVATE | 0x40, prot=7)  # MAP_32BIT
+at = ctypes.addressof(ctypes.c_char.from_buffer(page))
+def call32(number, first, second):  # push rbx; mov eax, ebx, ecx and edx; int 0x80; pop rbx; ret
+    page[:25] = struct.pack('<BBIBIBIBI4s', 0x53, 0xB8, number, 0xBB, first, 0xB9, second, 0xBA, 0, bytes.fromhex('cd805bc3'))
+    return errno.errorcode[-ctypes.CFUNCTYPE(ctypes.c_int)(at)()]
+page[64:80] = struct.pack('<4I', 38, 0x7000, 0, 0)
+print(call32(359, 2, 0x7000), call32(359, 38, 0x7000), call32(102, 1, at + 64), call32(102, 8, at + 64))  # socket, socketcall
+"""
+
+
+@pytest.mark.parametrize("containers", [False, True])
+def test_a_job_creates_sockets_of_four_families_only(kit, containers):
+    outside = subprocess.check_output([PY, "-c", PRELUDE + FAMILIES], text=True).splitlines()
+    assert outside == [str([*range(64), 1 << 32 | 38])] * 2 + ["EINVAL EINVAL EINVAL EINVAL"]
+    answers = inside(kit, FAMILIES, spec={"containers": containers}).splitlines()
+    assert answers == ["[1, 2, 10, 16]"] * 2 + ["EINVAL EAFNOSUPPORT EAFNOSUPPORT EAFNOSUPPORT"]
+
+
 def test_the_runtime_finds_every_mount_point_made(kit):
     """Jobs of one user share a root and start at one moment: a runtime that made a folder there could meet another that does."""
     root, data = kit.folder / "root", kit.folder / "data"

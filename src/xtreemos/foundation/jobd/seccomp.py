@@ -4,6 +4,8 @@ A deny list: programs of the node run unchanged, and what is denied is what a jo
 the kernel (bpf, io_uring, userfaultfd, keyrings), to leave its namespaces (user namespaces, setns, mounts), or to type into
 somebody's terminal (TIOCSTI). io_uring would also make a job immovable: CRIU cannot dump its descriptors.
 A long allow list was rejected: it takes crun milliseconds to compile and breaks programs with every new libc.
+Socket families are the exception, and have an allow list: the rare ones have a long record of flaws (AF_ALG: CVE-2026-31431),
+and AF_VSOCK reaches the hypervisor past the network namespace and the firewall.
 Source: Docker's default profile for the list of calls.
 """
 
@@ -13,10 +15,15 @@ from typing import Any
 
 EPERM = 1
 ENOSYS = 38
+EAFNOSUPPORT = 97
 CLONE_NEWUSER = 0x10000000
 TIOCSTI = 0x5412
 TIOCLINUX = 0x541C
 KEYCTL_JOIN_SESSION_KEYRING = 1
+SYS_SOCKET, SYS_SOCKETPAIR = 1, 8  # operations of socketcall
+
+SOCKET_FAMILIES = {"AF_UNIX": 1, "AF_INET": 2, "AF_INET6": 10, "AF_NETLINK": 16}
+"""The C library, RDMA's libraries and CRIU ask the kernel about interfaces and sockets through netlink."""
 
 # The filter always covers the native system calls. A program of any other architecture is killed unless that one is listed.
 ARCHITECTURES = {
@@ -58,8 +65,23 @@ def _masked(index: int, mask: int, value: int) -> dict[str, Any]:
     return {"index": index, "value": mask, "valueTwo": value, "op": "SCMP_CMP_MASKED_EQ"}
 
 
-def _differs(index: int, value: int) -> dict[str, Any]:
-    return {"index": index, "value": value, "op": "SCMP_CMP_NE"}
+def _compared(index: int, operator: str, value: int) -> dict[str, Any]:
+    return {"index": index, "value": value, "op": f"SCMP_CMP_{operator}"}
+
+
+def _socket_rules() -> list[dict[str, Any]]:
+    """Refuse the other families as a kernel without them does, so that programs fall back.
+
+    A filter cannot read the family in x86's 32-bit socketcall, which any 64-bit program can reach, too. So that call creates
+    no socket at all, and a 32-bit x86 program gets sockets only from the direct calls of Linux 4.3.
+    """
+    allowed = SOCKET_FAMILIES.values()
+    others = [_compared(0, "EQ", family) for family in range(max(allowed)) if family not in allowed]
+    others.append(_compared(0, "GT", max(allowed)))  # also a family with high bits, which the kernel would cut off
+    return [
+        *(_rule(("socket", "socketpair"), EAFNOSUPPORT, family) for family in others),
+        *(_rule(("socketcall",), EAFNOSUPPORT, _compared(0, "EQ", operation)) for operation in (SYS_SOCKET, SYS_SOCKETPAIR)),
+    ]
 
 
 def seccomp_profile(machine: str, *, containers: bool = False) -> dict[str, Any]:
@@ -74,11 +96,12 @@ def seccomp_profile(machine: str, *, containers: bool = False) -> dict[str, Any]
         "syscalls": [
             _rule(ABSENT, ENOSYS),
             *refusals,
+            *_socket_rules(),
             # the request is 32 bits wide in the kernel: high bits set by a caller must not slip past the comparison
             _rule(("ioctl",), EPERM, _masked(1, 0xFFFFFFFF, TIOCSTI)),
             _rule(("ioctl",), EPERM, _masked(1, 0xFFFFFFFF, TIOCLINUX)),
             # container init joins a fresh anonymous session keyring; nothing else of keyctl is open
-            _rule(("keyctl",), EPERM, _differs(0, KEYCTL_JOIN_SESSION_KEYRING)),
-            _rule(("keyctl",), EPERM, _differs(1, 0)),
+            _rule(("keyctl",), EPERM, _compared(0, "NE", KEYCTL_JOIN_SESSION_KEYRING)),
+            _rule(("keyctl",), EPERM, _compared(1, "NE", 0)),
         ],
     }
