@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
+from xtreemos.aem.agent.commands.listings import is_own_transfer
 from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import jobrows
 from xtreemos.console.session import Session
-from xtreemos.transfer.launch import is_far_end
 
 DAY_S: Final = 24 * 3600.0
 LARGE_LIST_JOBS: Final = 1000
@@ -46,7 +46,7 @@ async def jobs_of(session: Session, *, days: int = 7, all_users: bool = False) -
     async def fetch() -> JobList:
         asked = {"ended_since": time.time() - days * DAY_S, "all_users": all_users}
         statuses, absent = await session.agent.rows(JobStatus, "jobs.list", asked)
-        statuses = [one for one in statuses if all_users or not is_far_end(one.command)]
+        statuses = [one for one in statuses if all_users or not is_own_transfer(one)]
         rows = await asyncio.to_thread(lambda: jobrows.by_urgency(jobrows.fold(statuses, session.who.user), time.time()))
         return JobList(statuses, rows, counts_of(rows), msgspec.convert(absent, Absent))
 

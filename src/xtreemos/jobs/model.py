@@ -203,7 +203,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         part=part,
         paused_s=row.get("paused_s") or 0.0,
         expected_start_at=row.get("expected_start_at"),
-        is_notification=row.get("command") == wrappers.NOTIFICATION_SHOWN,
+        is_notification=(row.get("command"), row.get("wrapper")) == (wrappers.NOTIFICATION_SHOWN, " ".join(wrappers.NOTIFICATION)),
         is_held=bool(row.get("held")) and row["state"] == "queued",
         priority=row.get("priority") or 0,
         limits={name: value for name, value in (row.get("limits") or {}).items() if value},

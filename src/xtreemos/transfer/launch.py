@@ -52,11 +52,6 @@ _VARIABLES: Final = ("HOME", "TMPDIR", "PREFIX", "LD_LIBRARY_PATH")
 """The ghost needs these to find its agent. No other variable is passed on, so no secret reaches the job."""
 
 
-def is_far_end(command: str) -> bool:
-    """Tell whether a job's command line is that of a far end."""
-    return command.startswith(" ".join(ARGV[:2]))
-
-
 def volumes_in(paths: Sequence[str] | None, vo: str | None) -> str:
     """Return the value of ENV_FILE_WORK for work at these paths of the nodes: the names of the VO's volumes, or ALL_VOLUMES."""
     top = f"{GRID_FILES}/{vo}/"

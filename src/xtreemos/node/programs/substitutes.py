@@ -13,7 +13,7 @@ from typing import Final
 from xtreemos.foundation import distribution
 from xtreemos.foundation.jobd import sandbox
 from xtreemos.foundation.tools import SYSTEM_PATH
-from xtreemos.transfer.launch import is_far_end
+from xtreemos.transfer.launch import ARGV
 
 MINOR_LEAST: Final = 11
 """RHEL 9 has Python 3.9, and Ubuntu 22.04 has 3.10."""
@@ -26,7 +26,7 @@ def substituted(argv: Sequence[str]) -> tuple[str, ...]:
         program = distribution.sftp_server()
     elif len(rest) == 2 and (rest[0], rest[1].strip()) == ("-c", distribution.SFTP_SERVER):  # sshd's subsystem
         rest[1] = rest[1].replace(distribution.SFTP_SERVER, distribution.sftp_server())
-    elif is_far_end(" ".join(argv[:2])) and not _has_recent_python():
+    elif tuple(argv[:2]) == ARGV[:2] and not _has_recent_python():
         own = os.path.realpath(sys.executable)
         program = own if any(map(Path(own).is_relative_to, sandbox.SYSTEM)) else program
     return (program, *rest)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from xtreemos.aem import interactive, options
 from xtreemos.aem.agent.commands import listings
+from xtreemos.aem.agent.commands.listings import is_own_transfer
 from xtreemos.aem.agent.runs.control.cancellation import GRACE_S, names_of
 from xtreemos.aem.agent.runs.control.job_names import meaning_of
 from xtreemos.aem.agent.runs.control.signalling import GONE, ROUNDS, JobEnded, undelivered
@@ -17,7 +18,6 @@ from xtreemos.aem.jobspec import check_label
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.names import BadName
-from xtreemos.transfer.launch import is_far_end
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -112,7 +112,7 @@ async def _selected(api: JobsApi, label: str | None) -> tuple[list[str], XosErro
         gap: XosError | None = NoManager(outage.message, "only running jobs were cancelled; repeat the command later")
     else:
         gap = await _gap(api, label, listed, attendance)
-    return names_of(one for one in listed if not is_far_end(one.command)), gap
+    return names_of(one for one in listed if not is_own_transfer(one)), gap
 
 
 async def _gap(api: JobsApi, label: str | None, listed: Sequence[JobStatus], attendance: Attendance) -> XosError | None:
@@ -122,5 +122,5 @@ async def _gap(api: JobsApi, label: str | None, listed: Sequence[JobStatus], att
     hidden: Sequence[JobStatus] = attendance.hidden if api.own_job and interactive.is_session(api.own_job) else ()
     if label is not None:
         hidden = subtrees(hidden, (one.job for one in (*listed, *hidden) if one.label == label))
-    why = api.why_partial(one for one in hidden if not (one.has_ended or is_far_end(one.command)))
+    why = api.why_partial(one for one in hidden if not (one.has_ended or is_own_transfer(one)))
     return PermissionRefused(f"not all jobs were cancelled; {why}") if why else None

@@ -25,6 +25,7 @@ from xtreemos.foundation.util.argument_encoding import bytes_of
 from xtreemos.foundation.util.grid_clock import off_line
 from xtreemos.foundation.values import attested_attributes
 from xtreemos.names import member_of, task_index
+from xtreemos.transfer import launch, sealed
 
 if TYPE_CHECKING:
     from xtreemos.aem.agent.api import RelayTraffic
@@ -32,8 +33,17 @@ if TYPE_CHECKING:
     from xtreemos.aem.discovery.nodes import Candidate
     from xtreemos.aem.scheduling.explanation import Explanation
 
+_FAR_ENDS = frozenset(" ".join(argv) for argv in (launch.ARGV, sealed.ARGV))
 FAILURES_TOLD = 10
 INCOMPLETE = "the list may be incomplete"
+
+
+def is_own_transfer(status: JobStatus) -> bool:
+    """Tell whether a job is a far end that a log-in has started in the foreground. Listings show those only on request.
+
+    Any job can have this command line. But a job can start only jobs with ancestors, and a foreground job ends with its log-in.
+    """
+    return status.command in _FAR_ENDS and not (status.detached or status.ancestors or status.parent or status.wrapper)
 
 
 def job_json(status: JobStatus) -> dict[str, Any]:

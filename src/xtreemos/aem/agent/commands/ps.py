@@ -18,7 +18,6 @@ from xtreemos.aem.jobspec import check_label
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.foundation.jobd.reasons import REASON_TIME
-from xtreemos.transfer.launch import is_far_end
 
 if TYPE_CHECKING:
     from xtreemos.aem.agent.api import JobsApi
@@ -159,7 +158,7 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         return await call.fail(incomplete(outage))
     if args.user is not None and (user := args.user.partition("@")[0]) not in {api.user, *(one.user for one in found)}:
         await api.check_member(user)  # only now, because a removed member may have left jobs
-    found = list(found) if args.all or by_name else [status for status in found if not is_far_end(status.command)]
+    found = list(found) if args.all or by_name else [status for status in found if not listings.is_own_transfer(status)]
     if by_name and not args.json and any(status.parts for status in found):
         others = [] if all(status.has_ended for status in found) else await api.list()
         found = [listings.with_parts(status, others) if status.parts else status for status in found]
@@ -182,7 +181,7 @@ async def _hidden(api: JobsApi, args: Namespace, hidden: Sequence[JobStatus]) ->
     """Return why `live` and `ended` jobs are missing that a log-in would list with these options."""
     if hidden and args.jobs:
         hidden = await api.subtrees(hidden, args.jobs)
-    hidden = [one for one in _selected(hidden, args, api.user) if args.all or not is_far_end(one.command)]
+    hidden = [one for one in _selected(hidden, args, api.user) if args.all or not listings.is_own_transfer(one)]
     ended = [one for one in hidden if one.has_ended and (args.jobs or _with_ended(args))]
     reasons = {
         "live": api.why_partial(one for one in hidden if not one.has_ended),
