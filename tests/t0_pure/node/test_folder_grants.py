@@ -91,7 +91,13 @@ def test_a_module_comes_with_its_search_paths_or_not_at_all(top, shown, is_kept)
 def test_libraries_in_the_grids_files_stay_on_the_search_path():
     env = {"LD_LIBRARY_PATH": "/home/alice.demo/lib:/home/alice/lib:/opt/lib:lib:/xos/demo/tools/lib"}
     assert callers_variables(job(env=env), [])["LD_LIBRARY_PATH"] == "/home/alice.demo/lib:/xos/demo/tools/lib"
-    assert "LD_LIBRARY_PATH" not in callers_variables(job(env=env | {"XOS_FILE_WORK": "results"}), [])
+
+
+def test_a_file_transfer_takes_no_search_path_from_its_caller():
+    names = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "BASH_ENV", "ENV", "PERL5LIB", "GCONV_PATH", "BASH_FUNC_find%%")
+    env = dict.fromkeys(names, "/xos/demo/tools") | {"TZ": "UTC"}
+    assert all("/xos/demo/tools" in callers_variables(job(env=env), [])[name] for name in names)
+    assert callers_variables(job(env=env | {"XOS_FILE_WORK": ""}), []) == {"PATH": JOB_PATH, "TZ": "UTC"}
 
 
 def test_a_dead_server_holds_one_thread():

@@ -67,13 +67,18 @@ def keeps_modules(spec: JobSpec, of_owner: Sequence[str]) -> bool:
 
 
 def callers_variables(spec: JobSpec, of_owner: Sequence[str]) -> dict[str, str]:
-    """Return the caller's variables for a job with these owner's folders. Modules come with their search paths, or not at all."""
+    """Return the caller's variables for a job with these owner's folders. Modules come with their search paths, or not at all.
+
+    A file transfer runs the node's own programs, and must open no volume but those that it names. Many variables name code or
+    folders of code, so it gets only the time zone, besides the variables that the client has named with `--env`.
+    """
+    if ENV_FILE_WORK in spec.env:
+        return {name: value for name, value in spec.env.items() if name == "TZ"} | {"PATH": JOB_PATH}
     env, has_modules = carried_env(spec.env), keeps_modules(spec, of_owner)
     shown = (*of_owner, *(sandbox.SYSTEM if has_modules else ()))
     if not has_modules and env.get("LOADEDMODULES"):
         env = folders.without_modules(env)
-    # A file transfer runs the node's own Python, and must open no volume but those that it names.
-    takes_libraries = (has_modules or spec.image is None) and ENV_FILE_WORK not in spec.env
+    takes_libraries = has_modules or spec.image is None
     libraries = folders.kept_entries(
         spec.env.get("LD_LIBRARY_PATH", "") if takes_libraries else "",
         lambda one: folders.is_in(one, shown) or is_everywhere(one, spec.user, spec.vo),
