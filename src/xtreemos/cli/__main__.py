@@ -51,7 +51,7 @@ from xtreemos.aem.agent.commands import table
 from xtreemos.cli import agent_commands
 from xtreemos.cli.common import context
 from xtreemos.errors import UsageError, XosError
-from xtreemos.foundation import stdout
+from xtreemos.foundation import stdout, terminal_text
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.synonyms import SYNONYMS, VERBS
 from xtreemos.foundation.tools import as_client_only
@@ -329,7 +329,8 @@ def run() -> None:
             if agent_commands.is_agent_command(words):
                 _resume_collection()
                 agent_commands.run(["xos", *words])
-            sys.exit(command_line(words)(_with_paths(words), prog_name="xos", standalone_mode=False))
+            with terminal_text.filtered():
+                sys.exit(command_line(words)(_with_paths(words), prog_name="xos", standalone_mode=False))
     except TyperException as error:
         _fail_by_usage(error)
     except typer.Abort:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
+
 import typer
 
 from xtreemos.cli.common import context
+from xtreemos.foundation.terminal_text import unfiltered
 
 
 def batch(words: typer.Context) -> None:
@@ -17,4 +21,5 @@ def batch(words: typer.Context) -> None:
     if not words.args or words.args[0] in ("-h", "--help"):
         typer.echo(words.get_help())
         raise typer.Exit
-    raise typer.Exit(commands.main(words.args, context.vo_option()))
+    with contextlib.redirect_stdout(unfiltered(sys.stdout)):  # a format may have any separator; the commands filter the jobs' text
+        raise typer.Exit(commands.main(words.args, context.vo_option()))

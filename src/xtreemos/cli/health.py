@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Annotated, Any, Final
@@ -15,6 +14,7 @@ from xtreemos.cli.common import context
 from xtreemos.cli.common import text_formats as text
 from xtreemos.cli.common.fs_options import Json, Vo
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
+from xtreemos.foundation.terminal_text import safe_lines
 from xtreemos.node.health.model import AREAS, Report
 from xtreemos.node.health.troubles import TROUBLES
 
@@ -45,15 +45,13 @@ def health(
 
 async def warn_of_older_daemons(vo: str | None) -> None:
     """Name the nodes whose upgrade is unfinished. The release that a node reports is only that of its xosd."""
-    from xtreemos.vo.audit.search import printable
-
     try:
         problems = msgspec.convert(await context.agent_call("health", vo=vo), Report).problems
         lines = [f"{one.text}; {one.remedy}" for one in problems if one.text.endswith(TROUBLES["upgrade"].text)]
     except XosError as error:
         lines = [f"the nodes were not checked for unfinished upgrades: {error.message}"]
     for line in lines:
-        print(f"xos: {printable(line)}", file=sys.stderr)
+        text.note(line)
 
 
 async def _ask(vo: str | None) -> Any:
@@ -73,8 +71,6 @@ async def _ask(vo: str | None) -> Any:
 
 def screen(report: Report, ignored: Collection[str] = ()) -> str:
     """Return a report for people. A problem that concerns several areas is printed once."""
-    from xtreemos.vo.audit.search import printable
-
     areas_of = defaultdict[tuple[str, str, str], list[str]](list)
     for one in report.problems:
         areas_of[one.severity, one.text, one.remedy].append(one.area)
@@ -85,4 +81,4 @@ def screen(report: Report, ignored: Collection[str] = ()) -> str:
     lines += [*text.table(("area", "state", "summary"), rows).split("\n"), ""]
     for (severity, what, remedy), areas in areas_of.items():
         lines += [f"{severity} ({', '.join(areas)}): {what}", f"  remedy: {remedy}"]
-    return "\n".join(map(printable, lines)).rstrip()
+    return safe_lines(lines).rstrip()

@@ -19,6 +19,7 @@ from xtreemos.cli.common import context, text_formats
 from xtreemos.cli.common.confirmation import Yes, confirm
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.foundation import query
+from xtreemos.foundation.terminal_text import safe_text
 
 app = typer.Typer(help="Durable subscriptions, and topics that are shared with other VOs.", no_args_is_help=True)
 
@@ -152,9 +153,7 @@ def _show(message: topics.Message, *, as_json: bool, whole: bool) -> None:
     if as_json:
         line = json.dumps({"topic": message.topic, "value": message.value}, ensure_ascii=False).encode()
     else:
-        data = message.data
-        if sys.stdout.isatty():
-            data = "".join(char if char.isprintable() or char in "\n\t" else "\N{REPLACEMENT CHARACTER}" for char in message.text).encode()
+        data = safe_text(message.text).encode() if sys.stdout.isatty() else message.data
         line = message.topic.encode() + b" " + data if whole else data
     sys.stdout.buffer.write(line + b"\n")
     sys.stdout.flush()

@@ -41,6 +41,7 @@ from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.aem.redirect import NOTE
 from xtreemos.errors import Unreachable, UsageError, XosError
 from xtreemos.foundation import documents, signals, stdout
+from xtreemos.foundation.terminal_text import safe_line, safe_text
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Ahead, Cap, Job, State
 from xtreemos.names import unix_name
@@ -72,8 +73,18 @@ _WITHOUT_MANAGER: Final = frozenset({"squeue", "scancel", "qdel"})
 
 
 def _as_own(jobs: Sequence[Job]) -> list[Job]:
+    """Return jobs for listings. Their text is filtered here, because a finished row may have the caller's own separators."""
     user = _account()
-    return [replace(job, user=user) for job in slurm_looking.whole_jobs(jobs)]
+    return [
+        replace(
+            job,
+            user=user,
+            label=replace(job.label, name=safe_line(job.name)),
+            reason=safe_line(job.reason),
+            notes={name: safe_line(note) for name, note in job.notes.items()},
+        )
+        for job in slurm_looking.whole_jobs(jobs)
+    ]
 
 
 def _account() -> str:
@@ -168,7 +179,7 @@ class Call:
     def say(self, *notes: str) -> None:
         """Print warnings."""
         for note in notes:
-            print(f"{self.name}: {note}", file=sys.stderr, flush=True)
+            print(safe_text(f"{self.name}: {note}"), file=sys.stderr, flush=True)
 
     def show(self, listing: Listing) -> int:
         """Print a listing, and return the exit code."""
@@ -434,6 +445,6 @@ def main(words: Sequence[str], vo: str | None = None) -> int:
         print(f"{name}: error: the file servers of {error.filename or 'a file'} do not answer; try again", file=sys.stderr)
         return 1
     except (XosError, OSError) as error:
-        print(f"{name}: error: {error.line() if isinstance(error, XosError) else error}", file=sys.stderr)
+        print(safe_text(f"{name}: error: {error.line() if isinstance(error, XosError) else error}"), file=sys.stderr)
         return 1
     return code

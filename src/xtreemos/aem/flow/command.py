@@ -397,7 +397,8 @@ class FlowCommand:
                 default=0,
             )
             lines = lines[min(first, len(lines) - room) :][:room]
-        await self._call.write(f"\x1b[{drawn}A" * bool(drawn) + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J")
+        screen = f"\x1b[{drawn}A" * bool(drawn) + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J"
+        await self._call.write(screen.encode())
         return len(lines)
 
     async def _tell_failures(self, rows: list[JobStatus]) -> None:

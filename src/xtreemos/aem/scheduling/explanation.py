@@ -13,6 +13,7 @@ from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.model import Scorer
 from xtreemos.aem.scheduling.rank import Verdict, by_name, deciding_scorer
 from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.terminal_text import safe_line
 
 GROUPS_SHOWN: Final = 8
 PROBLEMS_SHOWN: Final = 3
@@ -122,7 +123,9 @@ class Explanation:
             "unknown": [f"whether rules refuse the job on {names_text(self.unasked)}"] if self.unasked else [],
         }
         return "".join(
-            f"{'' if at else label:<{LABEL_WIDTH}} {line}\n" for label, lines in sections.items() for at, line in enumerate(lines)
+            f"{'' if at else label:<{LABEL_WIDTH}} {safe_line(line)}\n"
+            for label, lines in sections.items()
+            for at, line in enumerate(lines)
         )
 
 

@@ -31,6 +31,7 @@ from xtreemos.foundation.paths import (
     is_personal_session,
     personal_dir,
 )
+from xtreemos.foundation.terminal_text import safe_text
 from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
@@ -137,7 +138,7 @@ def fail(error: XosError) -> NoReturn:
     """Print an error as one line and leave with its code."""
     if os.environ.get("XOS_JOB") and not os.environ.get("XOS_AGENT_DIR") and "xos login" in error.line():
         error = _for_a_job(error)
-    print(error_report(error, os.environ), file=sys.stderr)
+    print(safe_text(error_report(error, os.environ)), file=sys.stderr)
     cause = error.__cause__
     if os.environ.get("XOS_DEBUG") and cause is not None:
         traceback.print_exception(cause)

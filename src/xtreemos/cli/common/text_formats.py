@@ -9,6 +9,7 @@ from typing import Any
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
+from xtreemos.foundation.terminal_text import safe_line
 
 _UNITS = "KMGTPE"
 NO_LIMIT = "none"  # the servers' word for it is 0, so a limit of 0 cannot be said to them
@@ -63,7 +64,7 @@ def parse_mode(text: str) -> int:
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return rows as aligned columns under their heads; the last column is not padded."""
-    cells = [[head.upper() for head in heads], *([str(cell) for cell in row] for row in rows)]
+    cells = [[head.upper() for head in heads], *([safe_line(str(cell)) for cell in row] for row in rows)]
     widths = [max(len(line[place]) for line in cells) for place in range(len(heads))]
     return "\n".join("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in cells)
 
@@ -75,7 +76,7 @@ def show(answer: Any, as_json: bool, text: str) -> None:
 
 def note(line: str) -> None:
     """Say something beside the answer: on standard error."""
-    print(f"xos: {line}", file=sys.stderr)
+    print(f"xos: {safe_line(line)}", file=sys.stderr)
 
 
 def list_quotas(rows: list[dict[str, Any]], volume: str, as_json: bool) -> None:

@@ -21,6 +21,7 @@ from xtreemos.cli.common.fs_sockets import Place
 from xtreemos.errors import EXIT_FAILURE, PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.ipc.frames import Kind
+from xtreemos.foundation.terminal_text import safe_line, unfiltered
 from xtreemos.node.config import load_node
 from xtreemos.node.files.servers import metadata_folder
 from xtreemos.node.pausing import alone, paused
@@ -167,7 +168,7 @@ def bar(unit: str, *, guesses: bool = True) -> Progress:
     """Return a progress bar that counts so; of a terminal alone. It `guesses` the time left, or shows its task's field `left`."""
     left = TimeRemainingColumn() if guesses else TextColumn("{task.fields[left]}")
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TextColumn(unit), left)
-    return Progress(*columns, console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
+    return Progress(*columns, console=Console(file=unfiltered(sys.stderr)), disable=not sys.stderr.isatty(), transient=True)
 
 
 # -- fsck ----------------------------------------------------------------------------------------------------------------
@@ -203,7 +204,7 @@ class Report:
         """Print a line, the first SHOWN of them."""
         self._said += 1
         if self._said <= SHOWN:
-            print(line, flush=True)
+            print(safe_line(line), flush=True)
         elif self._said == SHOWN + 1:
             print("(more of these are counted, not shown)", flush=True)
 
@@ -212,14 +213,14 @@ class Report:
         if finding.mends:
             self.say(f"{finding.text}: {finding.mends}" if repair else finding.text)
         else:
-            print(finding.text, flush=True)
+            print(safe_line(finding.text), flush=True)
 
 
 @contextmanager
 def reporting() -> Iterator[Report]:
     """Show a report while it is made. Its lines stay on standard output, the rest is on standard error if that is a terminal."""
     columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-    console, live = Console(stderr=True), sys.stderr.isatty()
+    console, live = Console(file=unfiltered(sys.stderr)), sys.stderr.isatty()
     with Progress(*columns, console=console, disable=not live, transient=True, redirect_stdout=sys.stdout.isatty()) as progress:
         yield Report(progress)
 

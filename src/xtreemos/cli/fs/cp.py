@@ -15,6 +15,7 @@ from xtreemos.cli.common import text_formats
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.ipc.carrier_protocol import LINK_NAMES, LINK_VARIABLE
+from xtreemos.foundation.terminal_text import unfiltered
 from xtreemos.remotefs import model
 from xtreemos.remotefs.cp import driver
 from xtreemos.remotefs.cp.streams import Streams
@@ -117,7 +118,7 @@ def _bar(tally: Tally) -> Iterator[Callable[[], None]]:
     from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
     columns = (BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn(), "{task.description}")
-    with Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False) as progress:
+    with Progress(*columns, console=Console(file=unfiltered(sys.stderr)), transient=True, auto_refresh=False) as progress:
         task = progress.add_task("", total=None)
 
         def show() -> None:

@@ -16,6 +16,7 @@ from xtreemos.cli.fs import stat
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.foundation.filescope import home_of
 from xtreemos.foundation.identity.own_account import own_name
+from xtreemos.foundation.terminal_text import unfiltered
 from xtreemos.remotefs.model import HOME, parse
 from xtreemos.xtreemfs.copying.copier import Copier, CopyIncomplete
 from xtreemos.xtreemfs.copying.entry import Entries
@@ -150,7 +151,7 @@ def _watch(copier: Copier, word: str) -> None:
     told = time.monotonic()
     with (
         ThreadPoolExecutor(1, thread_name_prefix="copier") as pool,
-        Progress(*columns, console=Console(stderr=True), disable=not live, transient=True) as progress,
+        Progress(*columns, console=Console(file=unfiltered(sys.stderr)), disable=not live, transient=True) as progress,
     ):
         task = progress.add_task(word, total=None, files="")
         copy = pool.submit(copier.run)

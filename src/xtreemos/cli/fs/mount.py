@@ -11,6 +11,7 @@ from typing import Any
 
 from xtreemos.cli.common import context, fs_sockets, text_formats
 from xtreemos.errors import PermissionRefused, TryLater, UsageError
+from xtreemos.foundation.terminal_text import unfiltered
 from xtreemos.node.volumes import mounts
 
 
@@ -116,7 +117,7 @@ class _Line:
             else "the object servers are writing to their disks"
         )
         if self._live:
-            sys.stderr.write(f"\r\x1b[K{words}")
+            unfiltered(sys.stderr).write(f"\r\x1b[K{words}")
             sys.stderr.flush()
             self._shown = True
         elif time.monotonic() - self._told_s >= self.EVERY_S:
@@ -126,4 +127,4 @@ class _Line:
     def end(self) -> None:
         """Take the line away."""
         if self._shown:
-            sys.stderr.write("\r\x1b[K")
+            unfiltered(sys.stderr).write("\r\x1b[K")

@@ -18,6 +18,7 @@ from xtreemos.cli.fs.stat import refused
 from xtreemos.errors import UsageError
 from xtreemos.foundation import platform
 from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.terminal_text import safe_line
 
 app = typer.Typer()
 ATTRIBUTE: Final = "xtreemfs.wish"
@@ -111,7 +112,7 @@ def copies(
             if spread is not None:
                 raise UsageError("--spread is for whole volumes")
             wish = _wish(Path(path), wanted)
-            text.show({"path": path, "copies": wish}, as_json, f"{path}: {_copies(wish)}")
+            text.show({"path": path, "copies": wish}, as_json, safe_line(f"{path}: {_copies(wish)}"))
             return
         name = Path(path).name
         row = await _row(vo, path, name)

@@ -17,6 +17,7 @@ from typing import Any
 from xtreemos.cli.common import text_formats
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import platform
+from xtreemos.foundation.terminal_text import safe_lines
 
 PREFIX = "xtreemfs."  # not `user.`: of links, FIFOs and devices the kernel asks no file system for such attributes
 SNAPSHOTS = ".snapshots"
@@ -158,4 +159,4 @@ def text_of(row: dict[str, Any]) -> str:
         lines.append(f"  kernel   reads the object server's file by itself: {row['passthrough']}")
     if row["dirty_bytes"]:
         lines.append(f"  unsent   {text_formats.size(row['dirty_bytes'])} written here and not yet at the object servers")
-    return "\n".join(lines)
+    return safe_lines(lines)

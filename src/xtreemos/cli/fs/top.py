@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +19,7 @@ from xtreemos.cli.common.fs_sockets import Place
 from xtreemos.cli.fs import repair
 from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.fabric.rpc import NoSuchMethod
+from xtreemos.foundation.terminal_text import safe_text, unfiltered
 from xtreemos.xtreemfs.model import OsdRecord
 from xtreemos.xtreemfs.protocol.repair import Lacking
 
@@ -153,13 +155,13 @@ def screen(row: dict[str, Any]) -> str:
 
 async def top(place: Place, *, once: bool, as_json: bool) -> None:
     """Show again and again what happens, until Ctrl-C; in a file or a pipe one below the other. `once`: one look, with the rates of a second."""
-    console = Console()
+    console = Console(file=unfiltered(sys.stdout))
     if once or as_json or not console.is_terminal or console.is_dumb_terminal:
         gap = "" if once else "\n"
         await _look(place, lambda row: print(json.dumps(row) if as_json else screen(row) + gap, flush=True), once=once)
         return
     with Live(console=console, auto_refresh=False, screen=True) as live:
-        await _look(place, lambda row: live.update(Text(screen(row)), refresh=True), once=False)
+        await _look(place, lambda row: live.update(Text(safe_text(screen(row))), refresh=True), once=False)
 
 
 async def _look(place: Place, show: Callable[[dict[str, Any]], None], *, once: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json as json_module
 import os
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from textwrap import wrap
@@ -20,6 +21,7 @@ from xtreemos.foundation.doctor.probe import examine, probe_job_rules, probe_vxl
 from xtreemos.foundation.network.addresses import dead_interface
 from xtreemos.foundation.paths import NodePaths, has_node
 from xtreemos.foundation.platform import can_run_node
+from xtreemos.foundation.terminal_text import unfiltered
 from xtreemos.foundation.tools import need_node
 from xtreemos.foundation.util.checks import Check, ok
 from xtreemos.foundation.util.formats import NewerFormat
@@ -211,7 +213,7 @@ def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> 
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:
-        console = Console(highlight=False)
+        console = Console(file=unfiltered(sys.stdout), highlight=False)
         console.print(table(checks, console.width), soft_wrap=True)
         console.print(Text(summarise(checks)))
     return EXIT_FAILURE if any(check.state == "fail" for check in checks) else 0

@@ -15,6 +15,7 @@ from xtreemos.cli.common.fs_options import Json
 from xtreemos.cli.common.vo_members import Vo, ask, asker, member_of, report
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.terminal_text import safe_line
 from xtreemos.vo.client.member_calls import call_each
 
 app = typer.Typer()
@@ -84,14 +85,13 @@ def apply(
     as_json: Json = False,
 ) -> None:
     """Apply for membership in a VO; prints a token that becomes your invitation when the application is approved."""
-    from xtreemos.vo.audit.search import printable
     from xtreemos.vo.cda.members.applications import digest_of
 
     given = {"user": user, "contact": contact, "reason": reason}
     if any(given.values()) and not all(given.values()):
         context.fail(UsageError("an application needs --user, --contact and --reason"))
     offered = context.run(_ask_by_link(link, "read_form", {}))
-    shown = "\n".join(map(printable, [f"This link offers {_offer(offered)}.", *offered["terms"].expandtabs().splitlines()]))
+    shown = "\n".join([f"This link offers {_offer(offered)}.", *offered["terms"].expandtabs().splitlines()])
     if not user:
         text.show(offered, as_json, f"{shown}\nTo apply, add: --user NAME --contact TEXT --reason TEXT")
         return
@@ -101,7 +101,7 @@ def apply(
             context.fail(UsageError("the terms of use were not accepted", "in a script, add --accept-terms"))
     made = context.run(_ask_by_link(link, "apply", given | {"terms_sha256": digest_of(offered["terms"])}))
     said = "you have applied. Keep this command secret; it works once you are approved, and until then it tells the state"
-    text.show(made, as_json, f"{said}:\n  xos vo accept {printable(made['token'])}")
+    text.show(made, as_json, f"{said}:\n  xos vo accept {safe_line(made['token'])}")
 
 
 async def _ask_by_link(link: str, method: str, params: dict[str, Any]) -> Any:

@@ -13,6 +13,7 @@ from xtreemos.cli.common import context
 from xtreemos.cli.common import text_formats as text
 from xtreemos.cli.common.fs_options import Json
 from xtreemos.errors import NotLoggedIn, PermissionRefused, Unreachable, UsageError
+from xtreemos.foundation.terminal_text import safe_lines
 from xtreemos.names import check_vo
 
 if TYPE_CHECKING:
@@ -87,20 +88,20 @@ def _show_own(vo: str, question: Question, as_json: bool) -> None:
 def _show_all(vo: str | None, question: Question, nodes: list[str], as_json: bool) -> None:
     """Print what the machines answer. The command fails afterwards if any machine is missing or has a problem."""
     from xtreemos.node.vo.audit import audit_text
-    from xtreemos.vo.audit.search import COUNT_MAX, printable
+    from xtreemos.vo.audit.search import COUNT_MAX
     from xtreemos.vo.errors import AuditBroken
 
     if question.count > COUNT_MAX:
         raise UsageError(f"a search of all machines returns at most {COUNT_MAX} entries", "ask for earlier ones with --until")
     answer = context.run(_ask_agent(vo, question, nodes))
     if question.verify:
-        verified = [printable(f"{row['node']}: {row['verified']}") for row in answer["nodes"] if row["verified"]]
-        text.show(answer["nodes"], as_json, "\n".join(verified))
+        verified = [f"{row['node']}: {row['verified']}" for row in answer["nodes"] if row["verified"]]
+        text.show(answer["nodes"], as_json, safe_lines(verified))
     else:
         text.show(answer["rows"], as_json, "\n".join(map(audit_text, answer["rows"])) or "no entry matches")
     troubled = [row for row in answer["nodes"] if row["problem"]]
     for row in troubled:
-        text.note(printable(f"{row['node']}{'' if row['answered'] else ' did not answer'}: {row['problem']}"))
+        text.note(f"{row['node']}{'' if row['answered'] else ' did not answer'}: {row['problem']}")
     if answered := [row["node"] for row in troubled if row["answered"]]:
         raise AuditBroken(f"the audit of {', '.join(answered)} is not complete or not intact")
     if troubled:

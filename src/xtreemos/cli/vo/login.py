@@ -22,6 +22,7 @@ from xtreemos.cli.vo.personal import note_removed
 from xtreemos.errors import RemoteError, UsageError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.namelists import first_names
+from xtreemos.foundation.terminal_text import unfiltered
 from xtreemos.vo.errors import CodeNeeded
 
 app = typer.Typer()
@@ -237,7 +238,7 @@ def totp(
             print(f"Enter this key into your authenticator app: {base64.b32encode(secret).decode()}")
             print(uri := uri_of(secret, me["user"], me["vo"]), flush=True)
             if sys.stdout.isatty() and sys.stdout.encoding.lower() == "utf-8":
-                print(f"Or scan this:\n{qr_text(uri)}", flush=True)
+                print(f"Or scan this:\n{qr_text(uri)}", file=unfiltered(sys.stdout), flush=True)
             new = {"secret": secret, "code": _read_code("Code for the new key", stdin=password_stdin)}
 
         def attempt(given: str) -> Any:

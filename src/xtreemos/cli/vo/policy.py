@@ -15,6 +15,7 @@ from xtreemos.cli.common.fs_options import Json, Vo
 from xtreemos.cli.common.vo_members import ask, fetch
 from xtreemos.errors import EXIT_FAILURE, NotFound, UsageError
 from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.terminal_text import safe_lines
 
 app = typer.Typer()
 
@@ -197,15 +198,13 @@ async def _try_cases(rules: str, file: str, vo: str | None) -> list[dict[str, An
 
 
 def _cases_text(rows: list[dict[str, Any]]) -> str:
-    from xtreemos.vo.audit.search import printable
-
     lines = []
     for row in rows:
         if row["allowed"] != row["expected"]:
             case = " ".join(f"{column}={cell}" for column, cell in row["case"].items() if column != "expect")
             outcome = "allowed, but should be refused" if row["allowed"] else f"refused ({row['why']}), but should be allowed"
-            lines.append(printable(f"line {row['line']}: {case}: {outcome}"))
-    return "\n".join([*lines, f"{len(rows) - len(lines)} of {len(rows)} cases are decided as expected"])
+            lines.append(f"line {row['line']}: {case}: {outcome}")
+    return safe_lines([*lines, f"{len(rows) - len(lines)} of {len(rows)} cases are decided as expected"])
 
 
 def _past_text(past: Mapping[str, Any]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated
 
 import typer
@@ -35,7 +34,7 @@ def portal(
                 raise
             raise XosError(OLD_CORE, "upgrade them first") from error
         if not file:
-            print(re.sub("[\x00-\x08\x0b-\x1f\x7f-\x9f]", "?", present["text"]), end="")
+            print(present["text"], end="")
             return
         from xtreemos.console import portalfile
         from xtreemos.foundation import documents

@@ -12,8 +12,6 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from xtreemos.vo.audit.search import printable
-
 TEXT_CHARS_MAX: Final = 500
 CHANGES_MAX: Final = 200
 OWNER_RULES_FACT: Final = "owner_rules"
@@ -106,7 +104,7 @@ def summed(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     nodes = collections.defaultdict(list)
     for node, answer in answers.items():
         for one in answer["changes"]:
-            key = printable(one["user"]), printable(one["program"]), one["allowed"], printable(one["why"])
+            key = one["user"], one["program"], one["allowed"], one["why"]
             jobs[key] += one["jobs"]
             nodes[key].append(node)
     return {
@@ -115,5 +113,5 @@ def summed(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
             {"user": key[0], "program": key[1], "allowed": key[2], "why": key[3], "jobs": count, "nodes": nodes[key]}
             for key, count in jobs.most_common()
         ],
-        "gaps": [{"node": node, "problem": printable(answer["problem"])} for node, answer in answers.items() if answer["problem"]],
+        "gaps": [{"node": node, "problem": answer["problem"]} for node, answer in answers.items() if answer["problem"]],
     }

@@ -12,6 +12,7 @@ import msgspec
 from xtreemos.aem.agent.ghost.ports import Hello, Output, Owned, RunEvent
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.errors import XosError, error_report
+from xtreemos.foundation.terminal_text import safe_bytes
 from xtreemos.foundation.util.argument_encoding import bytes_of
 
 CHUNK_BYTES: Final = 32768
@@ -20,7 +21,7 @@ ERRORS_SHOWN: Final = 3
 
 def error_output(error: XosError, hello: Hello) -> bytes:
     """Return the line that reports an error to the calling process."""
-    return bytes_of(error_report(error, hello.environment) + "\n")
+    return safe_bytes(bytes_of(error_report(error, hello.environment) + "\n"))
 
 
 def indented_json(value: object) -> str:
@@ -53,8 +54,8 @@ class Invocation:
         self.size = size
 
     async def write(self, text: str | bytes, stream: int = 1) -> None:
-        """Write to standard output, or to standard error (2), unchanged."""
-        data = text.encode() if isinstance(text, str) else text
+        """Write to standard output, or to standard error (2). Text loses its control characters, and bytes stay exact."""
+        data = safe_bytes(bytes_of(text)) if isinstance(text, str) else text
         for at in range(0, len(data), CHUNK_BYTES):
             await self._events.put(Output(stream, data[at : at + CHUNK_BYTES]))
 
@@ -64,7 +65,7 @@ class Invocation:
 
     async def warn(self, text: str) -> None:
         """Write one line to standard error."""
-        await self._events.put(Output(2, bytes_of(f"xos: {text}\n")))
+        await self._events.put(Output(2, safe_bytes(bytes_of(f"xos: {text}\n"))))
 
     async def fail(self, error: XosError) -> int:
         """Report an error, and return its exit code."""

@@ -21,6 +21,7 @@ from xtreemos.aem.scheduling.model import node_words, why_withheld
 from xtreemos.aem.status import JobStatus, protection_of_parts
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.signals import signal_name
+from xtreemos.foundation.terminal_text import safe_lines
 from xtreemos.foundation.util.argument_encoding import bytes_of
 from xtreemos.foundation.util.grid_clock import off_line
 from xtreemos.foundation.values import attested_attributes
@@ -292,7 +293,7 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
             f"{status.command}   ({note})" if note else status.command,
         )  # fmt: skip
         lines.append(layout % cells)
-    return "\n".join([line[:width] for line in lines] if width else lines) + "\n"
+    return safe_lines([line[:width] for line in lines] if width else lines) + "\n"
 
 
 def checkpoints_table(rows: Sequence[Checkpoint]) -> str:
@@ -302,7 +303,7 @@ def checkpoints_table(rows: Sequence[Checkpoint]) -> str:
         f"{row['id']:<14} {row['job']:<14} {span(time.time() - row['made_at']):>10} {size_text(row['bytes']):>8} {row['command']}"
         for row in rows
     ]
-    return "\n".join(lines) + "\n"
+    return safe_lines(lines) + "\n"
 
 
 def attested_of(one: Candidate) -> dict[str, Any]:
@@ -359,7 +360,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
             + ("  drained" if facts.get("drained") else "")
             + (f"  {why}" if (why := why_withheld(facts) or node_words(one.closed)) else "")
         )
-    return "\n".join(lines) + "\n"
+    return safe_lines(lines) + "\n"
 
 
 def folded_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> str:

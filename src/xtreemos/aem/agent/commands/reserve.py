@@ -17,10 +17,10 @@ from xtreemos.aem.agent.runs.reserving import Reservation, ReservationRequest
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.fit import names_text
-from xtreemos.aem.scheduling.model import node_words
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query, releases
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.terminal_text import safe_lines
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -141,7 +141,7 @@ def _json(reservation: Reservation) -> dict[str, Any]:
 
 def _table(found: Sequence[Reservation], *, with_users: bool) -> str:
     def whose(user: str, group: str) -> str:
-        return f"{node_words(user):<12} {group:<12} " if with_users else ""
+        return f"{user:<12} {group:<12} " if with_users else ""
 
     lines = [f"{'RESERVATION':<13} {whose('USER', 'GROUP')}{'CPUS':>5} {'MEMORY':>7} {'FROM':<16} {'UNTIL':<16} NODES"]
     for one in found:
@@ -151,4 +151,4 @@ def _table(found: Sequence[Reservation], *, with_users: bool) -> str:
         lines.append(
             f"{hold.id:<13} {whose(hold.user, hold.group or '-')}{hold.cpus:>5g} {memory:>7} {moment(hold.begins_at)} {moment(hold.ends_at)} {nodes}"
         )
-    return "\n".join(lines) + "\n"
+    return safe_lines(lines) + "\n"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.foundation.terminal_text import safe_lines
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -44,5 +45,5 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         ("NAME", "PORT", "USER", "FOR", "NODES"),
         *((one["name"], one["port"], one["user"], one["share"], " ".join(one["nodes"]) or "-") for one in found),
     ]
-    await call.write("".join("{:<20} {:>5} {:<12} {:<14} {}\n".format(*line) for line in lines))
+    await call.write(safe_lines("{:<20} {:>5} {:<12} {:<14} {}".format(*line) for line in lines) + "\n")
     return 0

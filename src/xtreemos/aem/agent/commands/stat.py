@@ -16,6 +16,7 @@ from xtreemos.aem.detached.model import NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.usage_samples import Point, UsageHistory
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.terminal_text import safe_lines
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -47,7 +48,7 @@ async def failure_line(api: JobsApi, status: JobStatus, called: str) -> str:
 
 def advice(details: JobDetails) -> list[str]:
     """Return what the job's node has said about going on after the job's end, if anything."""
-    return [end_message.plain(one.text) for one in details.notices[-1:] if one.is_advice]
+    return [one.text for one in details.notices[-1:] if one.is_advice]
 
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
@@ -116,7 +117,7 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
         lines.append(f"used     {span(took_s)}, {status.cpu_s:.2f} s of CPU, {size_text(status.memory_bytes)}")
         lines += _against_request(status, took_s, trail)
     lines += [f"saved    {protection}"] if (protection := status.protection(now_at)) else []
-    lines += [f"notice   {moment(one.at)}: {end_message.plain(one.text)}" for one in details.notices[-EVENTS_SHOWN:]]
+    lines += [f"notice   {moment(one.at)}: {one.text}" for one in details.notices[-EVENTS_SHOWN:]]
     lines += [f"figures  not known: {details.unknown}"] if details.unknown else []
     if trail.points and not status.parts:  # the driver's own processes are not the user's
         lines += ["", *_usage(trail, min(status.started_at or now_at, trail.points[0].at - 0.5))]
@@ -128,7 +129,7 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
     lines += [f"{time.strftime('%H:%M:%S', time.localtime(at))} {text}" for at, text in trail.events[-EVENTS_SHOWN:]]
     if details.stderr and (status.has_failed or status.restarts):
         lines += ["", "end of standard error:", *(f"  {one}" for one in details.stderr.splitlines()[-STDERR_LINES:])]
-    return "".join(f"{end_message.plain(one).rstrip()}\n" for one in lines)
+    return safe_lines(one.rstrip() for one in lines) + "\n"
 
 
 def _against_request(status: JobStatus, took_s: float, trail: UsageHistory) -> list[str]:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from xtreemos.aem.agent.api import JobsApi
     from xtreemos.aem.agent.commands.invocation import Invocation
 
-CLEAR_SCREEN: Final = "\x1b[H\x1b[2J"
+CLEAR_SCREEN: Final = b"\x1b[H\x1b[2J"
 INTERVAL_S_MIN: Final = 0.1
 
 
@@ -62,7 +62,8 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
             )
         else:
             shown = listings.name_tasks(live) if args.jobs else listings.fold_arrays(found, ended=False)
-            await call.write((CLEAR_SCREEN if call.terminal else "") + listings.top_screen(shown, nodes, call.width, relayed, late))
+            await call.write(CLEAR_SCREEN if call.terminal else b"")
+            await call.write(listings.top_screen(shown, nodes, call.width, relayed, late))
         warning = absent.line(listings.INCOMPLETE) if (absent := await api.absent(attendance)) else ""
         warning = "; ".join(filter(None, (warning, partial)))
         if warning and (call.terminal or warning != warned):  # each update clears a terminal

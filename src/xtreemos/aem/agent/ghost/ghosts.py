@@ -45,6 +45,7 @@ from xtreemos.foundation import platform, portable, signals
 from xtreemos.foundation.ipc.packets import Packets, packet_socket
 from xtreemos.foundation.ipc.peer_credentials import peer_ids
 from xtreemos.foundation.linux import terminal_settings
+from xtreemos.foundation.terminal_text import safe_bytes, safe_text
 from xtreemos.foundation.util.async_tasks import Tasks, cancel_all
 from xtreemos.foundation.util.atomic_files import unlink_own
 
@@ -205,7 +206,7 @@ class _Answered:
     def __init__(self, done: Done) -> None:
         parts: list[RunEvent] = [
             Output(stream, data[at : at + wire.OUTPUT_BYTES_MAX])
-            for stream, data in ((1, done.out), (2, done.err))
+            for stream, data in ((1, done.out), (2, safe_bytes(done.err)))
             for at in range(0, len(data), wire.OUTPUT_BYTES_MAX)
         ]
         self._events = deque([*parts, Ended({"code": done.code})])
@@ -516,9 +517,9 @@ class _Ghost:
             case gm.Say(text, for_person):
                 if self._hello.isatty[2] or not for_person:
                     self._tell(
-                        wire.line(text)
+                        wire.line(safe_text(text))
                         if self._hello.isatty[2]
-                        else wire.output(2, text.encode("utf-8", "replace")[: wire.OUTPUT_BYTES_MAX] + b"\n")
+                        else wire.output(2, safe_text(text).encode("utf-8", "replace")[: wire.OUTPUT_BYTES_MAX] + b"\n")
                     )
             case gm.SignalProgram() | gm.ResizeProgram() | gm.ReniceProgram() | gm.BreakOutput():
                 self._call(effect)

@@ -31,7 +31,6 @@ from xtreemos.aem.detached.migration import moved_to
 from xtreemos.aem.detached_options import DetachedOptions
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
-from xtreemos.aem.end_message import plain
 from xtreemos.aem.jobspec import PREDECESSORS_MAX, JobSpec, Winsize, from_wire
 from xtreemos.aem.recovery.timeouts import LOST_S
 from xtreemos.aem.roster import roster_in
@@ -155,7 +154,7 @@ class CheckpointsAndMigrations:
         with contextlib.closing(await self._core.pool.open(status.node, method, {"job": status.job, **params})) as call:
             while (frame := await call.receive()).kind is not Kind.RESULT:
                 if isinstance(frame.body, dict) and "note" in frame.body:
-                    await warn(plain(str(frame.body["note"]))[:NOTE_CHARS_MAX])
+                    await warn(str(frame.body["note"])[:NOTE_CHARS_MAX])
             return frame.body
 
     async def migrate(self, name: str, node: str | None, *, part: int | None, drop_connections: bool, warn: Warn) -> Migration:

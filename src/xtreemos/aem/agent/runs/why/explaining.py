@@ -160,7 +160,7 @@ async def _why_unable(core: AgentCore, spec: JobSpec, node: str) -> str:
     try:
         await core.pool.verify(node, spec.where)
         answer = await core.pool.call(node, "program.check", {"spec": to_wire(await core.with_files(spec, node))})
-        return "".join(filter(str.isprintable, msgspec.convert(answer, dict[str, str]).get("reason", "")[:REASON_CHARS_MAX]))
+        return msgspec.convert(answer, dict[str, str]).get("reason", "")[:REASON_CHARS_MAX]
     except (XosError, msgspec.ValidationError) as error:  # such as a node of an earlier version
         log.info("node %s does not check the program: %s", node, error)
         return ""

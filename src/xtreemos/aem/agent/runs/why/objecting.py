@@ -15,7 +15,6 @@ from xtreemos.aem.scheduling.explanation import Refused
 from xtreemos.errors import XosError
 from xtreemos.foundation.attributes import demands
 from xtreemos.foundation.util.argument_encoding import readable
-from xtreemos.vo.audit.search import printable
 from xtreemos.vo.policy.queries import Job, Objections
 
 AT_ONCE: Final = 32
@@ -59,12 +58,12 @@ async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str], *, rese
                 return
         if said := told.objections:
             found.refused[node] = Refused(
-                printable("; ".join(one.why for one in said)),
+                "; ".join(one.why for one in said),
                 tuple(one.who for one in said),
-                printable("; and ".join(dict.fromkeys(one.remedy for one in said))),
+                "; and ".join(dict.fromkeys(one.remedy for one in said)),
             )
         elif told.reserved and reservations and not (spec.reservation or spec.into):
-            found.refused[node] = Refused(printable(f"it {told.reserved}"), (RESERVATION,), "wait, or ask an administrator")
+            found.refused[node] = Refused(f"it {told.reserved}", (RESERVATION,), "wait, or ask an administrator")
 
     await asyncio.gather(*map(ask, nodes))
     return Answers(dict(sorted(found.refused.items())), sorted(found.unknown))
