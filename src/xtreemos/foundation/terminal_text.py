@@ -31,7 +31,7 @@ def safe_line(text: str) -> str:
 
 def safe_lines(lines: Iterable[str]) -> str:
     """Join lines, each of which stays one line."""
-    return "\n".join(map(safe_line, lines))
+    return safe_text("\n".join([line.replace("\n", "?") for line in lines]))
 
 
 def safe_bytes(data: bytes) -> bytes:

@@ -91,3 +91,13 @@ def test_another_members_home_is_closed_to_copies_and_mounts(laptop, grid):
     assert "no volume n1" in refused(laptop, "xos fs cp /etc/passwd n1:", 1)
     assert "denied" in refused(laptop, "xos fs cp /etc/passwd home-bob:t5-x", 2)
     assert "no folder /xos/demo/home-bob that you may enter" in refused(laptop, "xos fs mount home-bob: 'my grid'", 1)
+
+
+def test_a_merge_runs_no_program_from_the_callers_path(laptop, grid):
+    grid.out(r"""mkdir t5-x/bin; for name in python3 unison find; do
+        printf '#!/bin/sh\ntouch ~/t5-x/ran; exit 1\n' > t5-x/bin/$name; chmod +x t5-x/bin/$name; done""")
+    path = "PATH=/xos/demo/home-alice/t5-x/bin:$PATH"
+    assert grid.sh(f"{path} xos run -- find").returncode == 1
+    grid.out("rm t5-x/ran")
+    laptop.out(f"mkdir plain; echo text > plain/file; {path} xos fs sync plain home:t5-x/plain")
+    assert grid.out("ls t5-x; cat t5-x/plain/file").split() == ["bin", "plain", "text"]

@@ -28,7 +28,7 @@ def test_a_job_cannot_pose_as_a_file_transfer_or_a_notification(grid):
     grid.out(f"xos sub -- sh -c {shlex.quote(child)}")
     until(lambda: [row["command"] for row in json.loads(grid.out("xos ps --json"))].count(shown) == 2, "both jobs are listed")
     assert "notification" in grid.out("xos batch squeue -h -o %j").split()
-    grid.out("xos cancel --all")
+    grid.out("xos cancel --mine")
     until(
         lambda: not [row for row in json.loads(grid.out("xos ps -a --json")) if row["command"] == shown and not row["exit"]],
         "ended",
