@@ -145,8 +145,8 @@ install_command() {
 
 # --- crun and CRIU ---------------------------------------------------------------------------------------------------------
 crun_has_criu() { XDG_RUNTIME_DIR=${XDG_RUNTIME_DIR:-$PWD/build} "$1" --version 2>/dev/null | grep -q -- +CRIU; }
-criu_works() { # CRIU must be 4.2 or newer: see tools/packaging/private-crun.sh
-	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.2
+criu_works() { # CRIU must be 4.2.1 or newer: see tools/packaging/private-crun.sh
+	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.2.1
 }
 install_crun() {
 	local want
@@ -157,7 +157,7 @@ install_crun() {
 	want=$(sum tools/packaging/private-crun.sh tools/packaging/prefixed.c)
 	stamped crun "$want" && crun_has_criu build/tools/bin/crun && return
 	apt_update
-	if dpkg --compare-versions "$(apt-cache policy criu | sed -n 's/^ *Candidate: *//p' | grep -v none || echo 0)" ge 4.2 && apt-cache show libcriu2 >/dev/null 2>&1; then
+	if dpkg --compare-versions "$(apt-cache policy criu | sed -n 's/^ *Candidate: *//p' | grep -v none || echo 0)" ge 4.2.1 && apt-cache show libcriu2 >/dev/null 2>&1; then
 		apt_install crun criu libcriu2
 		return
 	fi

@@ -25,7 +25,7 @@ _UNREAD = "not tried: only root can read the firewall's rules, by an nft that ca
 RESEND_MENDED = ((6, 12, 111), (6, 18, 51))  # and 7.2.3: from 6.9 on, a file system whose process starts anew asks waiting programs' questions again
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronised
 
-CRIU_LEAST = (4, 2)  # earlier ones cannot save sockets on Linux 6.16 or newer
+CRIU_LEAST = (4, 2, 1)  # before it, a saved process can forge its credentials (CVE-2026-18107)
 
 
 def mend_installed(check: Check) -> Check:

@@ -75,6 +75,7 @@ BAD = [
     (requirements.judge_crun(None), "fail"),
     (requirements.judge_crun("crun version 1.8.1\n+SYSTEMD"), "warn"),
     (requirements.judge_criu(None, (0, ""), root=True), "warn"),
+    (requirements.judge_criu("Version: 4.2", (0, ""), root=True), "warn"),
     (requirements.judge_criu("Version: 4.1.1", (0, ""), root=True), "warn"),
     (requirements.judge_criu("Version: 4.2.1", (1, "Error: vDSO"), root=True), "warn"),
     (requirements.judge_criu("Version: 4.2.1", (0, ""), root=False), "warn"),
