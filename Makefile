@@ -35,7 +35,7 @@ fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookwor
 package-tools:
 	@tools/setup.sh --package
 
-package: package-tools  ## the .deb, .rpm, tar file and wheel in build/ (needs micromamba); ARCH=arm64 for that processor
+package: package-tools  ## the .deb, .rpm, tar file and wheel in build/ (needs micromamba); ARCH=arm64 for that processor, UPDATE=1 for the newest dependencies
 	@tools/packaging/package.sh
 
 deb: package-tools  ## only the .deb

@@ -1,6 +1,7 @@
 #!/bin/bash
 # package.sh [deb] [rpm] [tar] [wheel]: builds these packages, by default all, from one tree into build/. Needs micromamba, and no root.
 # ARCH=arm64 or amd64 chooses the processor; for another one than this machine's it needs Debian's cross compiler.
+# UPDATE=1 takes the newest dependencies, in place of the tested ones of constraints.txt and build/tools.
 # packaging/README.md describes the tree.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -20,6 +21,12 @@ esac
 version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' src/xtreemos/__init__.py)+$(git log -1 --format=%cd --date=format:%Y%m%d%H%M%S)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+update=${UPDATE:-0} pins=(-c constraints.txt)
+if [ "$update" != 0 ]; then
+	version+=.$(date -u +%Y%m%d%H%M%S) pins=()
+	export CONDA_PKGS_DIRS=$work/cache/conda XDG_CACHE_HOME=$work/cache # micromamba believes a cached index for a day
+	export XOS_NEEDS_SECURITY_ARCHIVE=1
+fi
 root=$work/root home=$work/root/opt/xtreemos
 release=$(cut -d. -f1,2 <<<"$version")
 modules=$home/lib/release-$release
@@ -53,7 +60,7 @@ add_modules() {
 	tools/packaging/sources.sh "$work/sources"
 	XOS_SYSROOT=$work/conda/$machine-conda-linux-gnu/sysroot _PYTHON_HOST_PLATFORM=linux-$machine \
 		logged .venv/bin/python -m pip wheel --no-deps --no-build-isolation -w "$work" "$work/sources"
-	pip install "${target[@]}" -c constraints.txt --no-compile --no-warn-conflicts --target "$modules" "$(echo "$work"/xtreemos-*linux*.whl)[futures]"
+	pip install "${target[@]}" "${pins[@]}" --no-compile --no-warn-conflicts --target "$modules" "$(echo "$work"/xtreemos-*linux*.whl)[futures]"
 	[ -x "$modules/xtreemos/native/pager" ] || die "install libxxhash-dev first"
 	mv "$modules"/bin/{xos,nats-server} "$home/bin/"
 	rm -r "$modules"/{bin,xtreemos-*.dist-info/direct_url.json}
@@ -66,7 +73,7 @@ add_modules() {
 }
 
 add_crun() {
-	if [ "$architecture" = "$native" ] && [ -d build/tools/licenses ]; then
+	if [ "$update" = 0 ] && [ "$architecture" = "$native" ] && [ -d build/tools/licenses ]; then
 		cp -r build/tools "$home/tools"
 	else
 		logged tools/packaging/private-crun.sh "$home/tools" "$architecture"
@@ -96,8 +103,17 @@ add_byte_code() { # users cannot write it later
 	"$compiler" -IB -m compileall -q -f -j 0 -s "$root" -p / "$home/lib"
 }
 
+add_list_of_components() {
+	local libc=libc6-dev
+	[ "$architecture" = "$native" ] || libc=libc6-dev-$architecture-cross
+	{
+		.venv/bin/python tools/packaging/components.py "$home"
+		dpkg-query -W -f 'compiled-in ${Package} ${Version}\n' "$libc" libxxhash-dev | sort -u
+	} >"$home/COMPONENTS"
+}
+
 add_system_files() {
-	cp README.md LICENSE "$home/"
+	cp README.md SECURITY.md LICENSE "$home/"
 	sed "s/@RELEASE@/$release/g" packaging/releases >"$home/lib/releases"
 	chmod +x "$home/lib/releases"
 	cp packaging/licenses.txt "$home/licenses/README"
@@ -107,7 +123,7 @@ add_system_files() {
 	ln -s /opt/xtreemos/bin/{xos,xsub,xps,xwait} "$root/usr/bin/" # for xkill see postinst
 	cp -r "$home/share" "$root/usr/"
 	install -Dm 644 -t "$root/usr/lib/systemd/system" packaging/xtreemos.service
-	install -Dm 644 -t "$root/usr/share/doc/xtreemos" README.md
+	install -Dm 644 -t "$root/usr/share/doc/xtreemos" README.md SECURITY.md
 	install -m 644 LICENSE "$root/usr/share/doc/xtreemos/copyright"
 	install -Dm 644 packaging/needrestart.conf "$root/etc/needrestart/conf.d/xtreemos.conf"
 	install -Dm 644 packaging/profile.sh "$root/etc/profile.d/xtreemos-sync.sh"
@@ -157,5 +173,6 @@ add_modules
 add_crun
 add_help
 add_byte_code
+add_list_of_components
 add_system_files
 for format in $formats; do "pack_$format"; done
