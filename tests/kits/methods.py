@@ -384,6 +384,8 @@ CDA = (
     Row("cda.reopen",           "A X A A F + F A A"),
     Row("cda.resource_invite",  "A X A A F + F A A"),
     Row("cda.revoke_join_tokens", "A X A A F + F A A"),
+    Row("cda.tokens",           "A X A A F + F A A"),
+    Row("cda.revoke_token",     "A X A A F + F A A", then=BAD),
     Row("cda.storage",          "A X + + F + F + +"),
     Row("cda.home_site",        "A X + + F + F A A"),
     Row("cda.set_storage",      "A X A A F + F A A"),

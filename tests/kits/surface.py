@@ -122,6 +122,7 @@ xos vo erase carol --yes --json
 xos vo resource list --json
 xos site list --json
 xos vo resource invite --json
+xos vo token list --json
 xos vo node revoke-tokens --json
 """
 AS_ROOT = """

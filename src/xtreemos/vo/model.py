@@ -561,6 +561,21 @@ class TokenRecord(Record, frozen=True, kw_only=True):
     attested: Attested = Attested()
     uses_left: int = 1
     """Only a token for machines can have more. A core node of release 0.4 or older spends them all at once."""
+    count: int = 0
+    """The uses that a token for machines had at first; 0 if a core node of release 0.5 or older has written the record."""
+    joined: tuple[str, ...] = ()
+    """The machines that have used it."""
+    group: str = ""
+    """The group of the application that an invitation approves. Release 0.5 and older do not record it."""
+
+    @property
+    def is_approval(self) -> bool:
+        """Whether it approves an application, as the manager of a group may. Every other invitation has roles."""
+        return self.kind == "invite" and not self.roles
+
+    def may_be_known_to(self, node: str) -> bool:
+        """Tell whether a machine has joined with this token, or an earlier core node has left that unrecorded."""
+        return self.kind == "join" and (node in self.joined or not self.count)
 
 
 class Revocation(Record, frozen=True, kw_only=True):

@@ -89,6 +89,13 @@ def suspended_line(answer: dict[str, Any]) -> str:
     return f"{user} is suspended; back again: xos vo {command}"
 
 
+def note_revoked_tokens(answer: dict[str, Any]) -> None:
+    """Report the open tokens that have ended with a member's authority, or with a compromised machine."""
+    if count := answer.get("revoked_tokens"):
+        whose = f"{answer['user']} has made" if "user" in answer else f"{answer['node']} may know"
+        text.note(f"open tokens that {whose} are revoked: {count}; `xos vo token list` shows the remaining ones")
+
+
 async def fetch(
     vo: str | None, *, match: str = "", after: str = "", group: str = "", limit: int = sys.maxsize
 ) -> list[dict[str, Any]]:

@@ -31,6 +31,7 @@ from xtreemos.cli.vo import (
     quota,
     share,
     temporary,
+    tokens,
 )
 from xtreemos.errors import NotFound, NotLoggedIn, UsageError
 from xtreemos.foundation.clocks import moment, span
@@ -44,6 +45,7 @@ app.add_typer(resource, name="node")
 app.add_typer(resource, name="resource", hidden=True)
 app.add_typer(personal.app, name="personal")
 app.add_typer(invite.app)
+app.add_typer(tokens.app, name="token")
 app.add_typer(vo_members.app)
 app.add_typer(mail.app, name="mail")
 app.add_typer(end_dates.app)
@@ -244,6 +246,8 @@ def suspend(user: Annotated[str, typer.Argument(metavar="USER|GROUP", help="The 
     """Stop a member at once: sessions end, running programs too (administrators)."""
     user, vo = vo_members.member_of(user, vo)
     outcome = context.run(vo_members.change("suspend", user, vo))
+    for answer in outcome.answers:
+        vo_members.note_revoked_tokens(answer)
     vo_members.report(outcome, vo_members.suspended_line)
 
 
@@ -260,7 +264,7 @@ def remove(user: Annotated[str, typer.Argument(metavar="USER", help="The member 
     """End a membership for good (administrators)."""
     user, vo = vo_members.member_of(user, vo)
     confirm(f"The sessions and jobs of {user} will end, and unlike a suspension this cannot be undone. Remove {user}?", yes=yes)
-    _cda("remove", {"user": user}, vo)
+    vo_members.note_revoked_tokens(_cda("remove", {"user": user}, vo))
     print(f"{user} is no longer a member", flush=True)
     from xtreemos.cli.fs.owner import tell_volumes_of
 
@@ -279,6 +283,7 @@ def role(
     print(f"{user} has the roles {', '.join(answer['roles'])}")
     if answer.get("ended"):
         print(f"xos: the sessions and jobs of {user} have ended, because they carried the earlier roles", file=sys.stderr)
+    vo_members.note_revoked_tokens(answer)
 
 
 @app.command()
@@ -641,7 +646,7 @@ def resource_remove(
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node to remove.")],
     force: Annotated[bool, typer.Option("--force", help="Also a core node that the grid needs, as another one does not answer.")] = False,
     vo: Vo = None,
-    compromised: Annotated[bool, typer.Option("--compromised", help="Its keys may be stolen: refuse its checkpoints, too. This also works after its removal.")] = False,
+    compromised: Annotated[bool, typer.Option("--compromised", help="Its keys may be stolen: refuse its checkpoints, and revoke its join token. This also works after its removal.")] = False,
     yes: Yes = False,
 ) -> None:
     """Take a machine out of the VO (administrators)."""
@@ -660,5 +665,8 @@ def resource_remove(
             f"out of reach with it, as their names were kept there: {', '.join(volumes)}\n"
             f"they are back when the machine joins again as {node}, with its disk; or give one up: xos fs rmvol --force NAME"
         )
+    vo_members.note_revoked_tokens(answer)
+    for key in answer.get("open_tokens", ()):
+        print(f"xos: {node} can join again with its token, until you type: xos vo token revoke {key}", file=sys.stderr)
     node_removal.note_forgotten(node, answer.get("attested"))
     context.run(node_removal.note_only_replicas(node, vo))

@@ -46,7 +46,7 @@ CDA_METHODS = (
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
     "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
     "set_settings", "topics", "move_node", "cluster_found", "cluster_invite", "cluster_join", "cluster_settings", "cluster_remove", "cluster_dissolve", "share_topics", "accept_topics", "topic_shares",
-    "change_groups", "renew_lapsed", "state_release", "revoke_join_tokens",
+    "change_groups", "renew_lapsed", "state_release", "revoke_join_tokens", "tokens", "revoke_token",
     "provider_names", "login_way", "portal", "set_portal",
     "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp",
     "add_robot", "add_robot_token", "revoke_robot_token", "robots", "trust_vo", "login_by_vo", "vouch", "confirm_member",

@@ -553,6 +553,8 @@ def test_members_cannot_administer_and_strangers_cannot_ask(world):
                 ("suspend", {"user": "alice"}),
                 ("resource_invite", {}),
                 ("revoke_join_tokens", {}),
+                ("tokens", {}),
+                ("revoke_token", {"id": "0" * 16}),
             ):
                 with pytest.raises(NotAllowed):
                     await world.cda.call(method, caller, params)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists
-from xtreemos.vo.cda.core import overdue_end_dates, stored_secrets, totp
+from xtreemos.vo.cda.core import overdue_end_dates, stored_secrets, token_makers, totp
 from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.cda.core.passwords import WITH_CODE
 from xtreemos.vo.cda.core.record_encryption import seal, unseal
@@ -31,6 +31,8 @@ from xtreemos.vo.registry.store import RecordTable
 
 WRONG: Final = "user name or password is wrong"
 TICKET_S: Final = 60
+LISTED_S: Final = 30 * 86400
+"""A robot's expired token stays in the list for so long, so that a failing robot is told why."""
 ROBOT: Final = "!robot"
 """`User.password` of a robot."""
 _TICKET_PREFIX: Final = "xos-ticket."
@@ -60,6 +62,8 @@ class RobotToken(Record, frozen=True, kw_only=True):
     session_s: int
     note: str = ""
     limits: Limits | None = None
+    made_by: str = ""
+    """Empty in the tokens of release 0.5 and older."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +106,13 @@ def token_hash(secret: bytes, limits: Limits | None) -> bytes:
 def robot_tokens(desk: CdaContext, user: str) -> RecordTable[RobotToken]:
     """Return the tokens of one robot by id. The caller has checked the name."""
     return desk.registry.private(f"robottoken.{user}", RobotToken)
+
+
+async def all_robot_tokens(desk: CdaContext) -> list[tuple[str, RobotToken]]:
+    """Return rows of (robot, token), expired tokens included."""
+    await desk.roster.refresh()
+    robots = [user.name for user in desk.roster.records.values() if user.password == ROBOT]
+    return [(robot, token) for robot in robots for token in await robot_tokens(desk, robot).all()]
 
 
 async def prove(desk: CdaContext, caller: Caller, name: str, secret: str) -> Proof:
@@ -152,9 +163,11 @@ async def _by_token(desk: CdaContext, user: User, text: str) -> Proof | None:
     limits = held.record.limits
     if not hmac.compare_digest(held.record.secret_sha256, token_hash(bytes.fromhex(found[2]), limits)):
         return None
-    left_s = held.record.expires_at - desk.now()
+    left_s, hint = held.record.expires_at - desk.now(), f"an administrator makes a new one: xos vo robot token {user.name}"
+    if not await token_makers.still_administers(desk, held.record.made_by):
+        raise BadToken(f"token {held.record.id} has ended, because its maker is no longer an administrator", hint)
     if left_s <= SKEW_S:  # an agent ends its session that much earlier
-        raise BadToken(f"token {held.record.id} has expired", f"an administrator makes a new one: xos vo robot token {user.name}")
+        raise BadToken(f"token {held.record.id} has expired", hint)
     return Proof(user, ("member",), min(left_s, held.record.session_s), limits.as_role() if limits else "")
 
 

@@ -124,6 +124,8 @@ class CdaContext:
         self.roster = RecordCache(self.registry.users, self.clock, lambda user: user.groups if user.state != "removed" else ())
         """All users, tagged with their groups."""
         self.people = RecordCache(self.registry.people, self.clock)
+        self.tokens = RecordCache(self.registry.tokens, self.clock, lambda token: (token.made_by,))
+        """Invitations and join tokens, tagged with their makers. Expired ones may be among them."""
         self.mail_queued = asyncio.Event()
         self.end_dates = RecordCache(self.registry.end_dates, self.clock)
         self.budgets = RecordCache(self.registry.budgets, self.clock)

@@ -11,6 +11,7 @@ Races that matter, and why they end well:
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import msgspec
@@ -18,7 +19,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.vo.cda.core import authentication, job_credentials, overdue_end_dates, personal_grants
+from xtreemos.vo.cda.core import authentication, job_credentials, overdue_end_dates, personal_grants, token_makers
 from xtreemos.vo.cda.core.context import CdaContext, Method, add_issue, kinds
 from xtreemos.vo.errors import LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
 from xtreemos.vo.model import (
@@ -267,15 +268,44 @@ class Sessions:
             await desk.revoke_user(user, who, standing=True)
         await self.disconnect(user, who)
 
-    async def disconnect(self, user: str, who: str) -> None:
-        """After a member was revoked, end the sessions and tell the fabric of every key of the member's sessions and jobs."""
+    async def disconnect(self, user: str, who: str) -> int:
+        """After a member was revoked, end the sessions and tell the fabric of every key of the member's sessions and jobs.
+
+        The member's open tokens end, too, and their number is returned.
+        """
         desk = self.desk
         for sid in await desk.registry.sessions(user).names():
             await self.end(user, sid, who)
         await job_credentials.end_all(desk, user, who)
         await personal_grants.end(desk, user, who)
         await desk.registry.void_topics(desk.now())  # nodes have tokens for this user, by keys of their own
+        revoked = await self.revoke_tokens_of(user, who)
         await desk.publish_account()
+        return revoked
+
+    async def revoke_tokens_of(self, maker: str, who: str) -> int:
+        """End the open tokens that a member has made, and return their number.
+
+        The maker may be logged in with a robot's token, so that robot's sessions end. Its detached jobs continue.
+        """
+        desk, now = self.desk, self.desk.now()
+        keys = list(await token_makers.made_by_member(desk, maker))
+        for key in keys:
+            await desk.registry.tokens.delete(key)
+        for robot, token in await authentication.all_robot_tokens(desk):
+            if token_makers.member_in(token.made_by) == maker and now < token.expires_at:
+                await self.end_all(robot, who)  # first, so that repeating an interrupted call completes it
+                await self._expire(robot, token.id)
+                await self.end_all(robot, who)  # those that were opened meanwhile
+                keys.append(token.id)
+        return len(keys)
+
+    async def _expire(self, robot: str, key: str) -> None:
+        shelf = authentication.robot_tokens(self.desk, robot)
+        if held := await shelf.get(key):
+            expired = msgspec.structs.replace(held.record, expires_at=self.desk.now())
+            with contextlib.suppress(RevisionMismatch):  # every other change of the record also ends the token
+                await shelf.replace(key, held, expired, authentication.LISTED_S)
 
     async def _is_barred(self, user: str) -> bool:
         held = await self.desk.registry.users.get(user)

@@ -123,7 +123,7 @@ class Outbox:
                 return  # the invitation was used, replaced or withdrawn
             if token is None or token.record.expires_at <= desk.now():
                 raise MessageRefused(
-                    "the invitation has expired, or was for another address", f"xos vo invite {record.user} --again"
+                    "the invitation has expired, was revoked, or was for another address", f"xos vo invite {record.user} --again"
                 )
         if (message := unseal(desk, "message", record.sealed, Message)) is None:
             raise MessageRefused("the message is unreadable, because the VO's keys were replaced")

@@ -21,6 +21,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.vo.audit.search import printable
+from xtreemos.vo.cda.core import token_makers
 from xtreemos.vo.cda.core.context import CdaContext, Method, kinds
 from xtreemos.vo.cda.core.passwords import Attempts
 from xtreemos.vo.cda.core.sessions import NoParams
@@ -203,13 +204,16 @@ class Forms:
         return {"id": token.id, "token": token.text(), "expires_at": now + APPLICATION_S}
 
     async def set_manager(self, _caller: Caller, params: ManagerParams) -> dict[str, Any]:
-        """Let a member decide the applications for these groups and no others. Answers `{user, groups}`."""
+        """Let a member decide the applications for these groups and no others, whose open approvals end. Answers `{user, groups}`."""
         registry = self.desk.registry
         user = await registry.users.get(name := names.check_user(params.user))
         if user is None or user.record.state == "removed" or (params.groups and user.record.state != "active"):
             raise NoSuchMember(f"VO {self.desk.vo} has no active member {name}", "see `xos vo members`")
         if params.groups is not None:
             await registry.managers.put(name, Manager(groups=check_groups(params.groups)))
+            for key, token in (await token_makers.made_by_member(self.desk, name)).items():
+                if not await token_makers.is_backed(self.desk, token):
+                    await registry.tokens.delete(key)
         held = await registry.managers.get(name)
         return {"user": name, "groups": list(held.record.groups) if held else []}
 
@@ -269,7 +273,12 @@ class Decisions:
         until = now + claimed.member_s if claimed.member_s else 0
         await registry.end_dates.put(name, EndDates(user=name, member_until=until))
         token = TokenRecord(
-            kind="invite", secret_sha256=claimed.secret_sha256, expires_at=now + APPLICATION_S, made_by=str(caller), user=name
+            kind="invite",
+            secret_sha256=claimed.secret_sha256,
+            expires_at=now + APPLICATION_S,
+            made_by=str(caller),
+            user=name,
+            group=claimed.group,
         )
         with contextlib.suppress(KeyExists):  # an earlier approval was cut short behind this step
             await registry.tokens.create(params.id, token, ttl_s=APPLICATION_S)

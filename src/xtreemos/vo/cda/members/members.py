@@ -17,7 +17,7 @@ from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
-from xtreemos.vo.cda.core import personal_grants
+from xtreemos.vo.cda.core import personal_grants, token_makers
 from xtreemos.vo.cda.core.authentication import ROBOT
 from xtreemos.vo.cda.core.context import CdaContext, Method, kinds
 from xtreemos.vo.cda.core.overdue_end_dates import check_renewed
@@ -243,7 +243,7 @@ class Members:
             raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
         name = held.record.user
         user = await desk.registry.users.get(name)
-        if user is None or not _is_awaited(user.record, params.id):
+        if user is None or not is_awaited(user.record, params.id) or not await token_makers.is_backed(desk, held.record):
             raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
         if (
             user.record.is_unused and user.record.state != "active" and "admin" not in user.record.roles
@@ -258,7 +258,7 @@ class Members:
             raise BadToken(_BAD_TOKEN, "ask who invited you for a new one") from error
 
         def activate(old: User | None) -> User:
-            if old is None or not _is_awaited(old, params.id):
+            if old is None or not is_awaited(old, params.id):
                 raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
             return msgspec.structs.replace(old, state="active", password=password, token="", is_unused=False)
 
@@ -355,7 +355,7 @@ class Members:
         return await self.sessions.sessions(Caller("user", vo=self.desk.vo, name=name), NoParams())
 
     async def suspend(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """Stop a user at once: no log-in, no renewal, every credential void. Answers `{user, state, needs_invitation?}`."""
+        """Stop a user at once: no log-in, no renewal, every credential void. Answers `{user, state, needs_invitation?, revoked_tokens?}`."""
         if names.check_user(params.user) == caller.name:
             raise NotAllowed("you cannot suspend yourself", "another administrator can")
         return await self._set_state(caller, params.user, "suspended", revoke=True)
@@ -366,7 +366,7 @@ class Members:
         return await self._set_state(caller, params.user, "active", revoke=False)
 
     async def remove(self, caller: Caller, params: UserParams) -> dict[str, Any]:
-        """End a membership for good. Answers `{user, state}`."""
+        """End a membership for good. Answers `{user, state, revoked_tokens?}`."""
         if names.check_user(params.user) == caller.name:
             raise NotAllowed("you cannot remove yourself", "another administrator can")
         answer = await self._set_state(caller, params.user, "removed", revoke=True)
@@ -376,7 +376,7 @@ class Members:
         return answer
 
     async def set_roles(self, caller: Caller, params: RolesParams) -> dict[str, Any]:
-        """Give a user other roles; if any is taken away, sessions and jobs end (they carry roles). Answers `{user, roles, ended}`."""
+        """Give a user other roles; if any is taken away, sessions, jobs and open tokens end. Answers `{user, roles, ended, revoked_tokens?}`."""
         name, roles = names.check_user(params.user), check_roles(params.roles)
         held = await self._held(name)
         if name == caller.name and "admin" not in roles:
@@ -389,11 +389,11 @@ class Members:
 
         await self.desk.registry.users.change(name, decide)
         told = await self.desk.registry.public_users.get(name)  # it still has the old roles if an earlier call was cut short
-        if has_lost := not {*held.roles, *(told.record.roles if told else ())} <= set(roles):
-            await self._end_all(name, str(caller))
+        has_lost = not {*held.roles, *(told.record.roles if told else ())} <= set(roles)
+        revoked = await self._end_all(name, str(caller)) if has_lost else {}
         await self._tell(name)
         await self._ask_rules_again()
-        return {"user": name, "roles": list(roles), "ended": has_lost}
+        return {"user": name, "roles": list(roles), "ended": has_lost, **revoked}
 
     async def set_groups(self, _caller: Caller, params: GroupsParams) -> dict[str, Any]:
         """Put a user into these groups and no others: what they may do there is said by policies. Answers `{user, groups}`."""
@@ -447,7 +447,8 @@ class Members:
 
     async def _set_state(self, caller: Caller, user: str, state: Any, *, revoke: bool) -> dict[str, Any]:
         name = names.check_user(user)
-        await self._held(name)
+        if (await self._held(name)).state == "suspended" and not revoke:  # an earlier release or a crash may have left some
+            await self.sessions.revoke_tokens_of(name, str(caller))
 
         def decide(old: User | None) -> User:
             if old is None or (old.state == "removed" and state != "removed"):
@@ -458,17 +459,17 @@ class Members:
             return msgspec.structs.replace(old, state=state, password=password, token="", is_unused=is_unused)
 
         changed = await self.desk.registry.users.change(name, decide)
-        if revoke:
-            await self._end_all(name, str(caller), standing=True)
-        else:
+        revoked = await self._end_all(name, str(caller), standing=True) if revoke else {}
+        if not revoke:
             await self.desk.revoke_user(name, str(caller), standing=False)
         await self._tell(name)
-        return {"user": name, "state": state, **personal_data.marks_of(changed, Person())}
+        return {"user": name, "state": state, **personal_data.marks_of(changed, Person()), **revoked}
 
-    async def _end_all(self, name: str, who: str, *, standing: bool = False) -> None:
-        """Void everything that was issued to a user up to now, in all three dialects."""
+    async def _end_all(self, name: str, who: str, *, standing: bool = False) -> dict[str, int]:
+        """Void everything that was issued to a user up to now, in all three dialects; return `{revoked_tokens}` if the user had made any."""
         await self.desk.revoke_user(name, who, standing=standing)
-        await self.sessions.disconnect(name, who)
+        count = await self.sessions.disconnect(name, who)
+        return {"revoked_tokens": count} if count else {}
 
     async def _tell(self, name: str) -> None:
         """Make the public half follow the deciding one; looks again afterwards, since another CDA may be telling too."""
@@ -499,7 +500,7 @@ def _invited(params: InviteParams, _answer: Any) -> dict[str, str]:
     return {name: value for name, value in given.items() if value}
 
 
-def _is_awaited(user: User, token: str) -> bool:
+def is_awaited(user: User, token: str) -> bool:
     """Tell whether an invitation is the last one that was made for a user, and not used yet. A suspended one has none: it may be in wrong hands."""
     return (user.state == "invited" and user.token in ("", token)) or (user.state == "active" and user.token == token)
 

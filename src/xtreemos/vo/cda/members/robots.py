@@ -10,7 +10,7 @@ from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope, releases
-from xtreemos.vo.cda.core.authentication import ROBOT, RobotToken, robot_tokens, token_hash
+from xtreemos.vo.cda.core.authentication import LISTED_S, ROBOT, RobotToken, robot_tokens, token_hash
 from xtreemos.vo.cda.core.context import CdaContext, Method, kinds
 from xtreemos.vo.cda.core.sessions import NoParams, Sessions
 from xtreemos.vo.cda.members.enrolment import enrol
@@ -23,8 +23,6 @@ LIFE_S: Final = 90 * 86400
 LIFE_S_MAX: Final = 366 * 86400
 LIFE_S_MIN: Final = 300
 TOKENS_MAX: Final = 16
-LISTED_S: Final = 30 * 86400
-"""An expired token stays in the list for so long, so that a failing robot is told why."""
 _LIMITS: Final = releases.Feature.TOKEN_LIMITS
 
 
@@ -81,7 +79,7 @@ class Robots:
         """Make a robot's account; answers `{user}`."""
         return {"user": (await enrol(self.desk, caller, params.user, ROBOT)).name}
 
-    async def add_robot_token(self, _caller: Caller, params: TokenParams) -> dict[str, Any]:
+    async def add_robot_token(self, caller: Caller, params: TokenParams) -> dict[str, Any]:
         """Make a token; answers `{user, id, token, expires_at, missing?}`, with the volumes of `files` that do not exist. The token is never shown again."""
         desk, shelf = self.desk, robot_tokens(self.desk, await self._robot(params.user))
         if not (LIFE_S_MIN <= params.life_s <= LIFE_S_MAX and LIFE_S_MIN <= params.session_s <= SESSION_S_MAX):
@@ -101,6 +99,7 @@ class Robots:
             session_s=params.session_s,
             note=params.note,
             limits=limits,
+            made_by=str(caller),
         )
         await shelf.create(token.id, token, ttl_s=params.life_s + LISTED_S)
         text = f"xos-robot.{token.id}.{secret.hex()}"

@@ -20,7 +20,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.values.attested_attributes import Attested, checked
 from xtreemos.names import check_node
-from xtreemos.vo.cda.core import personal_grants
+from xtreemos.vo.cda.core import personal_grants, token_makers
 from xtreemos.vo.cda.core.context import CdaContext, Method, add_node_issue, kinds
 from xtreemos.vo.cda.core.sessions import NoParams, RenewParams
 from xtreemos.vo.cda.members.members import check_token_id
@@ -151,6 +151,7 @@ class Machines:
             core=params.core,
             attested=checked(params.attested),
             uses_left=check_token_count(params.count, core=params.core),
+            count=params.count,
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=life_s)
         return {"token": token.text(), "expires_at": record.expires_at, "core": params.core}
@@ -221,7 +222,8 @@ class Machines:
 
     async def _valid_token(self, params: JoinParams) -> Held[TokenRecord]:
         token = await self.desk.registry.tokens.get(check_token_id(params.id))
-        if token is None or not holds(token.record, kind="join", secret=params.secret, now=self.desk.now()):
+        is_right = token is not None and holds(token.record, kind="join", secret=params.secret, now=self.desk.now())
+        if token is None or not is_right or not await token_makers.is_backed(self.desk, token.record):
             raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one: xos vo node invite")
         return token
 
@@ -229,7 +231,9 @@ class Machines:
         """Take one use of a token. Each lost race means that another machine has taken one, which bounds the attempts."""
         shelf = self.desk.registry.tokens
         for _ in range(token.record.uses_left):
-            rest = msgspec.structs.replace(token.record, uses_left=token.record.uses_left - 1)
+            rest = msgspec.structs.replace(
+                token.record, uses_left=token.record.uses_left - 1, joined=(*token.record.joined, params.node)
+            )
             try:
                 if rest.uses_left:
                     await shelf.replace(params.id, token, rest, ttl_s=rest.expires_at - self.desk.now())
@@ -240,6 +244,24 @@ class Machines:
             else:
                 return
         raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one: xos vo node invite")
+
+    async def _settle_tokens(self, name: str, *, is_compromised: bool) -> dict[str, Any]:
+        """Revoke the open tokens that a compromised machine knows, and name those of any other; return the answer's field."""
+        desk = self.desk
+        known = {key: one for key, one in (await token_makers.unexpired(desk)).items() if one.may_be_known_to(name)}
+        if not is_compromised:
+            used = sorted(key for key, one in known.items() if name in one.joined)
+            return {"open_tokens": used} if used else {}
+        for key in known:
+            await desk.registry.tokens.delete(key)
+        return {"revoked_tokens": len(known)} if known else {}
+
+    async def _end_cluster_token(self, cluster: str) -> None:
+        """Any machine of a cluster may have made its token, or have joined with it."""
+        shelf = self.desk.registry.clusters
+        while (held := await shelf.get(cluster)) and held.record.token_expires_at:
+            with contextlib.suppress(RevisionMismatch):
+                await shelf.replace(cluster, held, msgspec.structs.replace(held.record, token_expires_at=0))
 
     async def _note_leaving(self, node: Node) -> None:
         await self.desk.registry.former_nodes.change(
@@ -409,14 +431,14 @@ class Machines:
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
     async def remove_node(self, caller: Caller, params: RemoveParams) -> dict[str, Any]:
-        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes, attested?}`: the volumes that were kept there, and the values that are forgotten."""
+        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes, attested?, open_tokens?, revoked_tokens?}`: the volumes that were kept there, and the values that are forgotten."""
         desk, name = self.desk, names.check_node(params.node)
         if caller.kind == "node" and caller.name != name:
             raise NotAllowed(f"{caller} may only leave by itself")
         held = await desk.registry.nodes.get(name)
         if held is None and params.compromised and await desk.registry.former_nodes.get(name):
             await self._note_compromised(name)
-            return {"node": name, "core": False, "volumes": []}
+            return {"node": name, "core": False, "volumes": [], **await self._settle_tokens(name, is_compromised=True)}
         if held is None:
             hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
             raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
@@ -424,9 +446,12 @@ class Machines:
         if core and not params.force:
             await self._check_spared(name)
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
+        tokens = await self._settle_tokens(name, is_compromised=params.compromised)
         await (self._note_compromised(name, held.record.joined_at) if params.compromised else self._note_leaving(held.record))
         while held is not None:
             await desk.revoke(subject_key("node", name), held.record.issues, str(caller))
+            if forgotten.cluster and caller.kind != "node":
+                await self._end_cluster_token(forgotten.cluster)
             try:
                 await desk.registry.nodes.delete(name, held)
             except RevisionMismatch:
@@ -437,7 +462,7 @@ class Machines:
         await desk.registry.audit_heads.delete(name)  # a machine that joins under the name again begins its own audit
         volumes = await desk.registry.forget_file_servers(name)  # after the node itself: who is no node is not let write them anew
         await desk.publish_account()
-        return {"node": name, "core": core, "volumes": volumes} | ({"attested": forgotten.row()} if forgotten else {})
+        return {"node": name, "core": core, "volumes": volumes, **tokens} | ({"attested": forgotten.row()} if forgotten else {})
 
     async def _headed(self, name: str) -> Held[sites.Site] | None:
         """Return the site of which a node is a head."""
