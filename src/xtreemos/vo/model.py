@@ -101,6 +101,11 @@ class User(Record, frozen=True, kw_only=True):
     is_unused: bool = False
     """Nobody has been a member under this name, so its removal frees it. It does not count while the state is `active`."""
 
+    @property
+    def has_been_used(self) -> bool:
+        """Whether somebody has been a member under this name, so that an invitation resets an account."""
+        return self.state == "active" or not self.is_unused
+
 
 class Person(Record, frozen=True, kw_only=True):
     """Who a user is, key `person.USER` in bucket `vo`. These are no fields of `User`, which earlier core nodes would drop."""

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import time
+from typing import Final
 
 from xtreemos.vo.cda.mail.model import Message
+
+_IF_UNEXPECTED: Final = "If you have not asked for this, tell another administrator at once."
 
 
 def utc(at_s: float) -> str:
@@ -21,6 +24,21 @@ def invitation(vo: str, user: str, *, token: str, expires_at: int, console: str)
         f"This works once, until {utc(expires_at)}. Do not forward this mail: anyone who has it can become {user}.",
     ]
     return Message(kind="invitation", subject="Your invitation", text="\n\n".join(paragraphs))
+
+
+def reset(vo: str, user: str, *, by: str, to: str) -> Message:
+    """Return the notice that somebody has made a token which resets an account. It does not contain the token."""
+    text = (
+        f"An administrator ({by}) has made a token that resets your account {user} in {vo}. "
+        f"Whoever has it can set a new password, which also removes a second factor.\n\n{_IF_UNEXPECTED}"
+    )
+    return Message(kind="reset", subject="Your account is being reset", text=text, to=to)
+
+
+def address_changed(vo: str, user: str, *, by: str, to: str) -> Message:
+    """Return the notice to a member's earlier address."""
+    text = f"An administrator ({by}) has changed the mail address of your account {user} in {vo}.\n\n{_IF_UNEXPECTED}"
+    return Message(kind="address", subject="Your mail address was changed", text=text, to=to)
 
 
 def invited(user: str, count: int) -> Message:

@@ -165,6 +165,9 @@ class Members:
             return msgspec.structs.replace(old, state="invited", password="", token=token.id)
 
         entered = await desk.registry.users.change(user, enter)
+        if entered.has_been_used and (address := (await personal_data.read(desk, user)).mail):
+            # The notice is queued before the token exists, and goes to the address that this call may replace.
+            await Outbox(desk).add(user, texts.reset(desk.vo, user, by=str(caller), to=address))
         if params.until:
             await desk.registry.end_dates.put(user, EndDates(user=user, member_until=params.until))
         if params.person:

@@ -54,7 +54,7 @@ class OpenTokens:
         user = self._desk.roster.records.get(token.user)
         if user is None or not is_awaited(user, key):
             return ""
-        return "invitation" if user.is_unused and user.state != "active" else "reset"
+        return "reset" if user.has_been_used else "invitation"
 
     async def _rows(self) -> list[dict[str, Any]]:
         """Return the unexpired tokens, sorted by id. A token without a maker's authority is among them until it is deleted."""

@@ -6,16 +6,13 @@ The records are in the bucket `vo`, which no ordinary node mirrors. They never e
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos import names
-from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
-from xtreemos.vo.cda.core.context import CdaContext, Method, kinds
-from xtreemos.vo.errors import NoSuchMember
+from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.model import Person, User
 from xtreemos.vo.records.person_text import check_address, one_line
 
@@ -34,13 +31,6 @@ class Details(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         """Return the given fields as they are stored. Raises UsageError."""
         given = {field: value for field in FIELDS if (value := getattr(self, field)) is not None}
         return {field: check_address(value.strip()) if field == "mail" else one_line(value) for field, value in given.items()}
-
-
-class PersonParams(msgspec.Struct, forbid_unknown_fields=True):
-    """A member, and the details that change."""
-
-    user: str
-    person: Details
 
 
 def person_of(user: User, stored: Person | None) -> Person:
@@ -84,17 +74,6 @@ async def write(desk: CdaContext, user: User, details: Details, *, is_unverified
     return await desk.registry.people.change(user.name, lambda old: replace(person_of(user, old), **changes))
 
 
-async def _revoke_misdirected(desk: CdaContext, user: User, address: str | None) -> bool:
-    """Revoke an open invitation that was mailed to another address than this new one; return whether there was one."""
-    if address is None or not user.token or address.lower() == (await read(desk, user.name)).mail.lower():
-        return False
-    token = await desk.registry.tokens.get(user.token)
-    if token is None or not token.record.is_mailed:
-        return False
-    await desk.registry.tokens.delete(user.token)
-    return True
-
-
 async def set_lapsed(desk: CdaContext, name: str, marker: str) -> None:
     """Record `Person.lapsed`. An empty marker says that the provider confirms the member."""
     if (
@@ -111,21 +90,3 @@ async def sweep(desk: CdaContext) -> None:
         if (held := await desk.registry.people.get(name)) is not None:
             with contextlib.suppress(RevisionMismatch):  # another core node was faster
                 await desk.registry.people.delete(name, held)
-
-
-def table(desk: CdaContext) -> dict[str, Method]:
-    """Rows of the CDA's table."""
-
-    async def set_person(_caller: Caller, params: PersonParams) -> dict[str, Any]:
-        """Change who a member is. Answers `{user, name, mail, number, origin, revoked}` and the flags of `member`. `revoked`: an invitation to the old address."""
-        held = await desk.registry.users.get(names.check_user(params.user))
-        if held is None or held.record.state == "removed":
-            raise NoSuchMember(f"VO {desk.vo} has no user {params.user}", "see `xos vo members`")
-        revoked = await _revoke_misdirected(desk, held.record, params.person.checked().get("mail"))
-        person = await write(desk, held.record, params.person)
-        return {"user": params.user, **row_of(person), **marks_of(held.record, person), "revoked": revoked}
-
-    def field_names(params: PersonParams, _answer: Any) -> dict[str, str]:
-        return {"set": ",".join(params.person.checked())}
-
-    return {"set_person": Method(kinds("user", "local"), PersonParams, set_person, admin=True, detail=field_names)}

@@ -381,16 +381,33 @@ def test_a_user_name_alone_is_shown_as_a_doubt_and_joins_nobody_of_another_name(
     assert preview("Bob Lee") == "add to the group; only the user name matches (Lee, Bob)"
 
 
-def test_a_password_reset_is_mailed_only_on_request(school):
+def test_the_token_of_a_password_reset_is_mailed_only_on_request(school):
     school.give_addresses()
     school.call("invite", user="dave", person={"mail": "dave@x.org"}, send=False)
     for method in ("member", "suspend", "member"):
         school.call(method, user="bob")
         school.call("invite", user="bob", again=True)
-        assert school.delivered() == []
+        assert school.delivered() == ["bob"]
+        assert tokens.PREFIX not in school.sent[0].text
     school.call("invite", user="bob", again=True, send=True)
     school.call("invite", user="dave", again=True)
-    assert school.delivered() == ["bob", "dave"]
+    school.delivered()
+    assert sorted(one.to for one in school.sent if tokens.PREFIX in one.text) == ["bob@example.org", "dave@x.org"]
+
+
+def test_a_member_is_told_of_a_reset_even_if_the_address_is_changed_for_it(school):
+    def notices():
+        school.delivered()
+        assert all("alice@demo" in one.text for one in school.sent)
+        return sorted((one.kind, one.to) for one in school.sent)
+
+    school.give_addresses()
+    school.call("invite", user="bob", again=True, send=False, person={"mail": "second@x.org"})
+    assert notices() == [("reset", "bob@example.org")]
+    school.call("set_person", user="bob", person={"mail": "third@x.org"})
+    school.call("set_person", user="bob", person={"name": "Bob"})
+    school.call("invite", user="bob", again=True)
+    assert notices() == [("address", "second@x.org"), ("reset", "third@x.org")]
 
 
 @pytest.mark.parametrize("user", ["bob", "dave"])
