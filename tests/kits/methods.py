@@ -289,6 +289,7 @@ CDA = (
     Row("cda.challenge",        "+ X + + F + F + +", lambda s: {"purpose": "login", "subject": s.member}),
     Row("cda.renew_lapsed",     "+ X + + F + F + +", then=BAD),
     Row("cda.login",            "+ X + + F + F + +", then=BAD),
+    Row("cda.first_totp",       "+ X + + F + F + +", then=BAD),
     Row("cda.provider_names",   "+ X + + F + F + +"),
     Row("cda.begin_login",      "+ X + + F + F + +", then="not-found: no identity provider"),
     Row("cda.finish_login",     "+ X + + F + F + +", lambda s: {"flow": "guessed"}, then="replayed"),

@@ -111,6 +111,7 @@ xos vo lost-after 10m --json
 xos vo share --json
 xos vo cap --json
 xos vo half-life --json
+xos vo require-totp --json
 xos vo chain-lifetime --json
 xos vo temporary --json
 xos vo isolate --json

@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.aem.agent.login.default import default_vo
+from xtreemos.aem.agent.login.default import default_vo, logged_in
 from xtreemos.cli.common import context
 from xtreemos.cli.vo.end_dates import remind
-from xtreemos.cli.vo.login import with_code
+from xtreemos.cli.vo.login import first_factor, with_code
 from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.identity.own_account import own_vo
@@ -64,6 +64,7 @@ def login(
     def work() -> None:
         from xtreemos.aem.agent.login import launcher
         from xtreemos.cli import login_provider
+        from xtreemos.vo.errors import FactorNeeded
         from xtreemos.vo.records.grid_file import load_grid
 
         opens_shell = _opens_shell(shell, password_stdin=password_stdin)
@@ -89,7 +90,12 @@ def login(
             return {**launcher.login(context.grid_dir(), vo, name, secret), "user": name}
 
         password = context.read_password(password_stdin, f"Password of {user}@{vo}") if user else ""
-        answer = with_code(attempt, password, stdin=password_stdin)
+        try:
+            answer = with_code(attempt, password, stdin=password_stdin)
+        except RemoteError as error:
+            if error.code != FactorNeeded.code or vo in logged_in(agent_dir()):  # `xos vo totp` keeps the present session
+                raise
+            answer = attempt(first_factor(entry, user, password, stdin=password_stdin))
         report_login(answer["user"], vo, answer)
         remind(vo)
         if opens_shell:

@@ -85,6 +85,7 @@ class Feature(enum.Enum):
 
     DEFAULT_FOR_PARTS = Release(0, 6), "lets a parallel job with default checkpoints be requeued, and start without their volume"
     KEPT_ADDRESSES = Release(0, 6), "restores a job with the addresses and host names that it has had"
+    REQUIRED_FACTOR = Release(0, 6), "as a core node, refuses a password without the second factor that the VO requires"
     START_ANEW = Release(0, 6), "starts a job anew in place of a checkpoint that cannot be restored"
 
     def __init__(self, since: Release, description: str) -> None:

@@ -137,7 +137,7 @@ OUTLINES: Final = {
     "xos vo": Outline(
         commands=(
             Section("Your membership", "accept apply password totp sessions revoke default standing-on list show link"),
-            Section("Members", "members invite token person role group manager until suspend unsuspend remove erase"),
+            Section("Members", "members invite token require-totp person role group manager until suspend unsuspend remove erase"),
             Section("Applications", "form applications approve reject"),
             Section("Other ways to log in", "provider trust robot"),
             Section("Nodes", "node personal moved oldest-release"),

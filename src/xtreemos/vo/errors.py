@@ -143,6 +143,12 @@ class CodeNeeded(PermissionRefused):
     code = "code-needed"
 
 
+class FactorNeeded(PermissionRefused):
+    """The password is right, but the VO requires a second factor, and the account has none. `xos login` sets one up."""
+
+    code = "factor-needed"
+
+
 class BadIdToken(PermissionRefused):
     """An identity provider's ID token was refused; the message names the part that is wrong."""
 

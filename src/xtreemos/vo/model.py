@@ -279,6 +279,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     Release 0.4 drops it, which is the safe value.
     `half_life_s`: of past use in the order of service; None: as the software has it. It can be set only when no core node would drop it.
     `chain_s`: the lifetime of a chain of independent jobs; None: CHAIN_S; 0: there are none. It can be set only as `half_life_s` can.
+    `second_factor`: whose passwords need one; "": nobody's. It can be set only as `half_life_s` can.
     """
 
     lost_after_s: float | None = None
@@ -289,6 +290,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
     has_no_older_nodes: bool = False
     half_life_s: float | None = None
     chain_s: float | None = None
+    second_factor: Literal["", "admins", "all"] = ""
 
 
 class Shares(Record, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""`xos vo provider`, `trust`, `totp`, `robot` and `rescue`: the ways of logging in to a VO."""
+"""`xos vo provider`, `trust`, `totp`, `require-totp`, `robot` and `rescue`: the ways of logging in to a VO."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -23,7 +23,10 @@ from xtreemos.errors import RemoteError, UsageError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.namelists import first_names
 from xtreemos.foundation.terminal_text import unfiltered
-from xtreemos.vo.errors import CodeNeeded
+from xtreemos.vo.errors import CodeNeeded, FactorNeeded
+
+if TYPE_CHECKING:
+    from xtreemos.vo.records.grid_file import VoEntry
 
 app = typer.Typer()
 provider = typer.Typer(help="Identity providers, through which people log in with their institute's account.", no_args_is_help=True)
@@ -64,6 +67,30 @@ def qr_text(content: str) -> str:
 
     segno.make_qr(content).terminal(drawn := io.StringIO(), compact=True)
     return "\n".join(f"\x1b[97;40m{line}\x1b[0m" for line in drawn.getvalue().splitlines())
+
+
+def _new_key(user: str, vo: str, *, stdin: bool) -> dict[str, Any]:
+    """Show a fresh key for a second factor; return it as `secret`, with the `code` that the user types for it."""
+    from xtreemos.vo.cda.core.totp import SECRET_BYTES, uri_of
+
+    secret = secrets.token_bytes(SECRET_BYTES)
+    print(f"Enter this key into your authenticator app: {base64.b32encode(secret).decode()}")
+    print(uri := uri_of(secret, user, vo), flush=True)
+    if sys.stdout.isatty() and sys.stdout.encoding.lower() == "utf-8":
+        print(f"Or scan this:\n{qr_text(uri)}", file=unfiltered(sys.stdout), flush=True)
+    return {"secret": secret, "code": _read_code("Code for the new key", stdin=stdin)}
+
+
+def first_factor(entry: VoEntry, user: str, password: str, *, stdin: bool) -> str:
+    """Set up the second factor that the VO requires of a member who has none, and return a ticket for the login."""
+    from xtreemos.vo.client.cda_client import client_for
+
+    text.note(f"VO {entry.vo} requires a second factor; setting it up ends your other sessions")
+    if not (new := _new_key(user, entry.vo, stdin=stdin))["code"]:
+        raise FactorNeeded("no code was given, so nothing was changed", "log in on a terminal; a script needs a robot account")
+    answer = context.run(client_for(entry).call("first_totp", {"user": user, "password": password, **new}))
+    note_removed(answer)
+    return str(answer["ticket"])
 
 
 def _cda(vo: str | None, method: str, **params: Any) -> Any:
@@ -228,18 +255,9 @@ def totp(
     def work() -> None:
         import asyncio
 
-        from xtreemos.vo.cda.core.totp import SECRET_BYTES, uri_of
-
         me = context.run(context.agent_call("whoami", vo=vo))
         password = context.read_password(password_stdin, f"Password of {me['user']}@{me['vo']}")
-        new: dict[str, Any] = {}
-        if not off:
-            secret = secrets.token_bytes(SECRET_BYTES)
-            print(f"Enter this key into your authenticator app: {base64.b32encode(secret).decode()}")
-            print(uri := uri_of(secret, me["user"], me["vo"]), flush=True)
-            if sys.stdout.isatty() and sys.stdout.encoding.lower() == "utf-8":
-                print(f"Or scan this:\n{qr_text(uri)}", file=unfiltered(sys.stdout), flush=True)
-            new = {"secret": secret, "code": _read_code("Code for the new key", stdin=password_stdin)}
+        new = {} if off else _new_key(me["user"], me["vo"], stdin=password_stdin)
 
         def attempt(given: str) -> Any:
             return asyncio.run(context.agent_call("cda", {"method": "set_totp", "params": {"password": given, **new}}, vo=vo))
@@ -252,6 +270,29 @@ def totp(
         )
 
     context.guarded(work)
+
+
+@app.command("require-totp")
+def require_totp(
+    whose: Annotated[
+        str | None, typer.Argument(metavar="WHO", help="`admins`, `all` or `off`. Administrators of the VO set it.")
+    ] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set whose passwords need a second factor. Those members set one up at their next login. The default is `off`."""
+    from xtreemos.vo.client.member_calls import ask_new
+
+    lines = {
+        "off": "a second factor is optional",
+        "admins": "administrators need a second factor with their password",
+        "all": "all members need a second factor with their password",
+    }
+    if whose is not None and whose not in lines:
+        context.fail(UsageError("give `admins`, `all` or `off`"))
+    call = ("settings", {}) if whose is None else ("set_settings", {"second_factor": "" if whose == "off" else whose})
+    found = context.run(ask_new(asker(vo), *call)).get("second_factor") or "off"
+    text.show({"require_totp": found}, as_json, lines[found])
 
 
 @robot.command("add")

@@ -51,12 +51,28 @@ async def _set_password(request: web.Request) -> web.Response:
     return _changed(request, "Your password is changed.", answer)
 
 
+def new_key(user: str, vo: str) -> dict[str, Any]:
+    """Return a fresh `key` for a second factor, and its `qr` code."""
+    secret = secrets.token_bytes(totp.SECRET_BYTES)
+    return {"key": base64.b32encode(secret).decode(), "qr": qr_of(totp.uri_of(secret, user, vo))}
+
+
+def key_in(form: Form) -> dict[str, Any]:
+    """Return the `secret` and the `code` of a form that confirms a new key. Raises UsageError."""
+    damaged = UsageError("the form has no valid key", "reload the page")
+    try:
+        secret = base64.b32decode(form["key"])
+    except ValueError as error:
+        raise damaged from error
+    if not secret:  # that would remove the factor
+        raise damaged
+    return {"secret": secret, "code": "".join(form["code"].split())}
+
+
 @routes.get("/account/second-factor")
 @page
 async def _new_key(_request: web.Request, session: Session) -> View:
-    secret = secrets.token_bytes(totp.SECRET_BYTES)
-    qr = qr_of(totp.uri_of(secret, session.who.user, session.who.vo))
-    return View("second_factor.html", key=base64.b32encode(secret).decode(), qr=qr, way=await _way(session))
+    return View("second_factor.html", **new_key(session.who.user, session.who.vo), way=await _way(session))
 
 
 async def _set_factor(session: Session, form: Form, **new: object) -> Any:
@@ -73,14 +89,8 @@ async def _set_factor(session: Session, form: Form, **new: object) -> Any:
 
 @routes.post("/account/second-factor")
 async def _add_factor(request: web.Request) -> web.Response:
-    form, damaged = await form_of(request), UsageError("the form has no valid key", "reload the page")
-    try:
-        secret = base64.b32decode(form["key"])
-    except ValueError as error:
-        raise damaged from error
-    if not secret:  # that would remove the factor
-        raise damaged
-    answer = await _set_factor(request.app[SESSION], form, secret=secret, code="".join(form["code"].split()))
+    form = await form_of(request)
+    answer = await _set_factor(request.app[SESSION], form, **key_in(form))
     return _changed(request, "From now on you sign in with your password and a code.", answer)
 
 

@@ -14,12 +14,13 @@ from urllib.parse import quote
 from aiohttp import web
 
 from xtreemos.console import guards, views
+from xtreemos.console.pages.account import key_in, new_key
 from xtreemos.console.rendering import render
 from xtreemos.console.shared.signins import COOKIE, SIGN_INS
 from xtreemos.errors import NotFound, PermissionRefused, UsageError, XosError
 from xtreemos.vo.cda.core.authentication import WRONG
 from xtreemos.vo.cda.members.applications import digest_of
-from xtreemos.vo.errors import CodeNeeded
+from xtreemos.vo.errors import CodeNeeded, FactorNeeded
 from xtreemos.vo.pki.tokens import parse_token
 
 routes = web.RouteTableDef()
@@ -63,12 +64,27 @@ async def _sign_in(request: web.Request) -> web.Response:
         raise UsageError("sign in with your user name, not a mail address", "the name is in your invitation")
     try:
         return await _enter(request, form, user, f"{form['password']} {code}" if code else form["password"])
-    except XosError as error:  # the hints of these two are for the command line
+    except XosError as error:  # the hints of these are for the command line
+        if error.code == FactorNeeded.code:
+            return _page("first_factor.html", vo=form["vo"], user=user, next=form["next"], **new_key(user, form["vo"]))
         if error.code == CodeNeeded.code:
             raise PermissionRefused("enter the one-time code from your authenticator app, too") from error
         if error.message == WRONG:
             raise PermissionRefused(WRONG) from error
         raise
+
+
+@routes.post("/sign-in/second-factor")
+async def _first_factor(request: web.Request) -> web.Response:
+    form = await _form(request)
+    params = {"user": form["user"], "password": form["password"], **key_in(form)}
+    try:
+        answer = await request.app[SIGN_INS].ask(request, form["vo"], "first_totp", params)
+    except XosError as error:
+        if error.message == WRONG:
+            raise PermissionRefused("the password is wrong") from error
+        raise
+    return await _enter(request, form, form["user"], answer["ticket"])
 
 
 @routes.post("/sign-in/provider")

@@ -151,6 +151,7 @@ _LOGINS: Final = {
     "xos vo token": Details(Place.LOGIN, {"List the open tokens": "xos vo token list"}),
     "xos vo token list": Details(Place.LOGIN, {"List the open tokens and their makers": "xos vo token list"}),
     "xos vo token revoke": Details(Place.LOGIN, {"Revoke an invitation that has leaked": "xos vo token revoke ID"}),
+    "xos vo require-totp": Details(Place.LOGIN, {"Require a second factor of administrators": "xos vo require-totp admins"}),
     "xos vo robot add": Details(Place.LOGIN, {"Make a robot": "xos vo robot add ci"}),
     "xos vo robot token": Details(
         Place.LOGIN, {"Write a token for 90 days to a file": "xos vo robot token ci --for 90d --note gitlab > token"}

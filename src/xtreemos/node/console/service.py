@@ -36,7 +36,7 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.audit.audit_log import AuditRecord
 from xtreemos.vo.cda.core.passwords import Attempts
 from xtreemos.vo.client.cda_client import CdaClient, Issued
-from xtreemos.vo.errors import CodeNeeded
+from xtreemos.vo.errors import CodeNeeded, FactorNeeded
 from xtreemos.vo.pki.admission import ADDRESS_MAX
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ REQUESTS_MAX: Final = 32
 FREE_GUESSES: Final = 20
 LIFE_S: Final = 12 * 3600.0
 LOOK_S: Final = 0.5
-PUBLIC: Final = frozenset({"provider_names", "begin_login", "finish_login", "accept", "read_form", "apply"})
+PUBLIC: Final = frozenset({"provider_names", "begin_login", "finish_login", "first_totp", "accept", "read_form", "apply"})
 
 
 class Request(msgspec.Struct, forbid_unknown_fields=True):
@@ -109,7 +109,7 @@ class Guesses:
         try:
             yield
         except XosError as error:
-            stays = not (error.retry or error.code == CodeNeeded.code)
+            stays = not (error.retry or error.code in (CodeNeeded.code, FactorNeeded.code))
             raise
         finally:
             self._waiting -= 1

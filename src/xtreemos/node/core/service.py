@@ -48,7 +48,7 @@ CDA_METHODS = (
     "set_settings", "topics", "move_node", "cluster_found", "cluster_invite", "cluster_join", "cluster_settings", "cluster_remove", "cluster_dissolve", "share_topics", "accept_topics", "topic_shares",
     "change_groups", "renew_lapsed", "state_release", "revoke_join_tokens", "tokens", "revoke_token",
     "provider_names", "login_way", "portal", "set_portal",
-    "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp",
+    "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp", "first_totp",
     "add_robot", "add_robot_token", "revoke_robot_token", "robots", "trust_vo", "login_by_vo", "vouch", "confirm_member",
     "services", "claim_service", "release_service",
     "member", "member_sessions", "end_dates", "set_end_date", "reminders",

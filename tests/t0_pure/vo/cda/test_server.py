@@ -835,6 +835,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
             "oldest_release": "",
             "has_no_older_nodes": False,
             "half_life_s": None,
+            "second_factor": "",
             "chain_s": None,
         }
         with pytest.raises(NotAllowed):
@@ -859,6 +860,7 @@ def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(worl
         "oldest_release": "",
         "has_no_older_nodes": False,
         "half_life_s": None,
+        "second_factor": "",
         "chain_s": None,
     }
 

@@ -23,7 +23,7 @@ from xtreemos.vo.cda.core import overdue_end_dates, stored_secrets, token_makers
 from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.cda.core.passwords import WITH_CODE
 from xtreemos.vo.cda.core.record_encryption import seal, unseal
-from xtreemos.vo.errors import BadToken, Busy, CodeNeeded, LoginRefused, Replayed, Revoked
+from xtreemos.vo.errors import BadToken, Busy, CodeNeeded, FactorNeeded, LoginRefused, Replayed, Revoked
 from xtreemos.vo.model import SESSION_S_MAX, SKEW_S, Record, User
 from xtreemos.vo.pki.certificate_limits import Limits
 from xtreemos.vo.pki.tokens import secret_hash
@@ -138,6 +138,22 @@ async def prove_password(desk: CdaContext, caller: Caller, name: str, password: 
     if user.password.startswith("!"):
         raise LoginRefused(f"{name} does not log in with a password", "")
     return user
+
+
+async def is_factor_required(desk: CdaContext, user: User) -> bool:
+    """Tell whether the VO requires a second factor for this member's password. Robots and linked accounts have no password."""
+    held = await desk.registry.settings.get("vo")
+    whose = held.record.second_factor if held else ""
+    return not user.password.startswith("!") and (whose == "all" or (whose == "admins" and "admin" in user.roles))
+
+
+async def prove_for_session(desk: CdaContext, caller: Caller, name: str, secret: str) -> Proof:
+    """As `prove`, to open or prolong a session. Raises FactorNeeded, too."""
+    proof = await prove(desk, caller, name, secret)
+    if not proof.user.password.startswith(WITH_CODE) and await is_factor_required(desk, proof.user):
+        hint = f"set one up: `xos vo totp` while you are logged in, or else `xos login {name}@{desk.vo}` with release 0.6 or later"
+        raise FactorNeeded(f"VO {desk.vo} requires a second factor, and {name} has none", hint)
+    return proof
 
 
 async def _by_ticket(desk: CdaContext, user: User, text: str) -> Proof | None:

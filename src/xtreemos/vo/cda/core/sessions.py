@@ -141,7 +141,7 @@ class Sessions:
         )
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
         now = await desk.registry.first_valid("user", params.user, now)  # before the user's record is read: a revocation after that voids this
-        proof = await authentication.prove(desk, caller, params.user, params.password)
+        proof = await authentication.prove_for_session(desk, caller, params.user, params.password)
         user, session = proof.user, self._new_session(proof, challenge.sid, params, now)
         serial = desk.serial()
         session = _issued(msgspec.structs.replace(session, address=caller.address), serial, params.keys.nats, now)
@@ -191,7 +191,7 @@ class Sessions:
         if challenge.sid != caller.sid:
             raise Replayed("challenge is of another session")
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
-        proof = await authentication.prove(desk, caller, caller.name, params.password) if params.password else None
+        proof = await authentication.prove_for_session(desk, caller, caller.name, params.password) if params.password else None
         held = await self._own_session(caller)
         if held.record.generation != challenge.generation:
             raise Replayed("challenge was used before", hint="try again")

@@ -1,4 +1,4 @@
-"""The CDA's method by which a member adds, replaces or removes the second factor of their password."""
+"""The CDA's methods by which a member adds, replaces or removes the second factor of their password."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from typing import Any
 
 import msgspec
 
+from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.vo.cda.core import authentication, personal_grants, stored_secrets, totp
 from xtreemos.vo.cda.core.context import CdaContext, Method, kinds
 from xtreemos.vo.cda.core.passwords import WITH_CODE
 from xtreemos.vo.cda.core.sessions import NoParams, Sessions
-from xtreemos.vo.errors import LoginRefused
+from xtreemos.vo.errors import LoginRefused, NotAllowed
 from xtreemos.vo.model import User
 
 
@@ -24,6 +25,35 @@ class TotpParams(msgspec.Struct, forbid_unknown_fields=True):
     code: str = ""
 
 
+class FirstFactorParams(msgspec.Struct, forbid_unknown_fields=True):
+    """As `TotpParams`, for a member who cannot log in without a second factor."""
+
+    user: str
+    password: str
+    secret: bytes
+    code: str
+
+
+async def _mark(desk: CdaContext, proven: User, *, needs_code: bool) -> User:
+    def decide(user: User | None) -> User:
+        if user is None or user.state != "active" or user.password != proven.password:
+            raise LoginRefused("the account changed meanwhile", "log in again")
+        return msgspec.structs.replace(user, password=WITH_CODE * needs_code + user.password.removeprefix(WITH_CODE))
+
+    return await desk.registry.users.change(proven.name, decide)
+
+
+async def _set(desk: CdaContext, proven: User, factor: totp.Factor, *, who: str, own: str = "") -> tuple[User, dict[str, Any]]:
+    """Store a factor, and end the member's sessions except `own`; return the member and the answer's fields."""
+    name = proven.name
+    # The factor is written first and deleted last, so that a crash never leaves an account that needs a missing factor.
+    factor = stored_secrets.stored_factor(desk, name, factor, seals=await stored_secrets.is_sealing(desk))
+    await stored_secrets.factors(desk).put(name, factor)
+    user = await _mark(desk, proven, needs_code=True)
+    ended = await Sessions(desk).end_all(name, who, but=own)
+    return user, {"ended": ended, **await personal_grants.end_of_other_logins(desk, name, who, own)}
+
+
 def table(desk: CdaContext) -> dict[str, Method]:
     """Rows of the CDA's table."""
 
@@ -31,22 +61,22 @@ def table(desk: CdaContext) -> dict[str, Method]:
         """Set or remove the caller's second factor. Setting one ends the member's other sessions; answers `{ended}`, their number."""
         factor = _confirmed(params, desk.now()) if params.secret else None
         proven = await authentication.prove_password(desk, caller, caller.name, params.password)
+        if factor is not None:
+            return (await _set(desk, proven, factor, who=str(caller), own=caller.sid))[1]
+        if await authentication.is_factor_required(desk, proven):
+            raise NotAllowed(f"VO {desk.vo} requires a second factor", "to replace yours: xos vo totp")
+        await _mark(desk, proven, needs_code=False)
+        await stored_secrets.factors(desk).delete(caller.name)
+        return {"ended": 0}
 
-        def decide(user: User | None) -> User:
-            if user is None or user.state != "active" or user.password != proven.password:
-                raise LoginRefused("the account changed meanwhile", "log in again")
-            return msgspec.structs.replace(user, password=(WITH_CODE if factor else "") + user.password.removeprefix(WITH_CODE))
-
-        # The factor is written first and deleted last, so that a crash never leaves an account that needs a missing factor.
-        if factor is None:
-            await desk.registry.users.change(caller.name, decide)
-            await stored_secrets.factors(desk).delete(caller.name)
-            return {"ended": 0}
-        factor = stored_secrets.stored_factor(desk, caller.name, factor, seals=await stored_secrets.is_sealing(desk))
-        await stored_secrets.factors(desk).put(caller.name, factor)
-        await desk.registry.users.change(caller.name, decide)
-        ended = await Sessions(desk).end_all(caller.name, str(caller), but=caller.sid)
-        return {"ended": ended, **await personal_grants.end_of_other_logins(desk, caller.name, str(caller), caller.sid)}
+    async def first_totp(caller: Caller, params: FirstFactorParams) -> dict[str, Any]:
+        """Set the required factor of a member who has none and knows the password; answers as `set_totp`, and a `ticket` for the log-in."""
+        factor = _confirmed(params, desk.now())
+        proven = await authentication.prove_password(desk, caller, names.check_user(params.user), params.password)
+        if proven.password.startswith(WITH_CODE) or not await authentication.is_factor_required(desk, proven):
+            raise NotAllowed(f"{proven.name} can log in without a new second factor", "log in, and then type: xos vo totp")
+        user, answer = await _set(desk, proven, factor, who=f"{proven.name} set up a second factor")
+        return answer | {"ticket": await authentication.make_ticket(desk, user)}
 
     async def login_way(caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{way}`: how the caller logs in. It is `password`, `code` for a password with a second factor, or `other`."""
@@ -57,11 +87,12 @@ def table(desk: CdaContext) -> dict[str, Method]:
 
     return {
         "set_totp": Method(kinds("user"), TotpParams, set_totp),
+        "first_totp": Method(kinds("anonymous"), FirstFactorParams, first_totp),
         "login_way": Method(kinds("user"), NoParams, login_way, audited=False),
     }
 
 
-def _confirmed(params: TotpParams, now: int) -> totp.Factor:
+def _confirmed(params: TotpParams | FirstFactorParams, now: int) -> totp.Factor:
     if len(params.secret) != totp.SECRET_BYTES:
         raise UsageError(f"the secret of a second factor has {totp.SECRET_BYTES} bytes", "")
     factor = totp.attempt(totp.Factor(secret=params.secret), params.code, now)

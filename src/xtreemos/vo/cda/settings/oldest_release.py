@@ -60,9 +60,17 @@ async def _check_no_caps(desk: CdaContext, oldest: str) -> None:
         raise NotAllowed(f"nodes before release {feature.since} ignore the VO's caps", "first remove those that `xos vo cap` lists")
 
 
+async def _check_no_required_factor(desk: CdaContext, oldest: str) -> None:
+    """Raise NotAllowed if the VO requires second factors, and would admit core nodes that do not."""
+    held, feature = await desk.registry.settings.get("vo"), releases.Feature.REQUIRED_FACTOR
+    if held is not None and held.record.second_factor and not releases.is_assured(oldest, feature):
+        raise NotAllowed(f"core nodes before release {feature.since} require no second factor", "first: xos vo require-totp off")
+
+
 async def check_setting(desk: CdaContext, oldest: str, *, force: bool) -> None:
     """Raise UsageError or NotAllowed unless the VO can take this setting. Core nodes and heads enforce it, so `force` skips none of them."""
     await _check_no_caps(desk, oldest)
+    await _check_no_required_factor(desk, oldest)
     if not oldest:
         await _check_nothing_encrypted(desk)
         return

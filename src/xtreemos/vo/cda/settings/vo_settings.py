@@ -5,7 +5,7 @@ The rules are Cedar policies. Nodes evaluate them beside their owners' rules, an
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -41,6 +41,7 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
     preempt_s: float | msgspec.UnsetType | None = msgspec.UNSET
     half_life_s: Annotated[float, msgspec.Meta(ge=HALF_LIVES_S[0], le=HALF_LIVES_S[1])] | msgspec.UnsetType | None = msgspec.UNSET
     chain_s: Annotated[float, msgspec.Meta(ge=0, le=CHAIN_S_MAX)] | msgspec.UnsetType | None = msgspec.UNSET
+    second_factor: Literal["", "admins", "all"] | msgspec.UnsetType = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
     oldest_release: str | msgspec.UnsetType = msgspec.UNSET
     force: bool | msgspec.UnsetType = msgspec.UNSET
@@ -85,6 +86,15 @@ def _check_times(wanted: JobSettings) -> None:
         raise NotAllowed("a job is saved once a second at most")
     if wanted.preempt_s is not None and not 1 <= wanted.preempt_s <= LOST_AFTER_S[1]:
         raise NotAllowed("the wait before a preemption is 1 second at least and 30 days at most")
+
+
+def _check_assured(wanted: JobSettings, oldest: str) -> None:
+    if wanted.half_life_s is not None:
+        releases.require_assured(oldest, releases.Feature.CAPS, "other half-lives of past use")
+    if wanted.chain_s is not None:
+        releases.require_assured(oldest, releases.Feature.INDEPENDENT_JOBS, "chains of jobs")
+    if wanted.second_factor:
+        releases.require_assured(oldest, releases.Feature.REQUIRED_FACTOR, "required second factors")
 
 
 def _share_table(desk: CdaContext) -> dict[str, Method]:
@@ -145,10 +155,7 @@ def table(desk: CdaContext) -> dict[str, Method]:
         force = changes.pop("force", False)
         wanted = JobSettings(**changes)
         _check_times(wanted)
-        if wanted.half_life_s is not None:
-            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.CAPS, "other half-lives of past use")
-        if wanted.chain_s is not None:
-            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.INDEPENDENT_JOBS, "chains of jobs")
+        _check_assured(wanted, changes.get("oldest_release", await desk.registry.oldest_release()))
         if "oldest_release" in changes:
             await oldest_release.check_setting(desk, wanted.oldest_release, force=force)
         stored = await desk.registry.settings.change("vo", lambda old: oldest_release.changed(old or JobSettings(), changes))

@@ -15,6 +15,7 @@ from xtreemos.vo.errors import (
     AlreadyThere,
     BadToken,
     CodeNeeded,
+    FactorNeeded,
     LoginRefused,
     NoSuchMember,
     NotAllowed,
@@ -96,6 +97,72 @@ def enrolled(world):
     session = run(world.login())
     call(world, "set_totp", world.caller(session), password=PASSWORD, secret=SECRET, code=next_code(world))
     return session
+
+
+def require(world, whose):
+    call(world, "set_settings", oldest_release="0.6")
+    call(world, "set_settings", second_factor=whose)
+
+
+def first_factor(world, **changes):
+    params = {"user": "alice", "password": PASSWORD, "secret": SECRET, "code": next_code(world)}
+    return call(world, "first_totp", NOBODY, **params | changes)
+
+
+@pytest.mark.parametrize("whose", ["admins", "all"])
+def test_a_required_factor_is_set_up_before_the_next_session(world, token, whose):
+    session = run(world.login())
+    require(world, whose)
+    if whose == "admins":
+        prolong(world, session, PASSWORD)
+        call(world, "set_roles", user="alice", roles=["admin", "member"])
+    with pytest.raises(FactorNeeded):
+        run(world.login(roles=["member"]))
+    with pytest.raises(FactorNeeded):
+        prolong(world, session, PASSWORD)
+    assert prolong(world, session, "").ends_at == session.ends_at
+    run(world.login("ci", token["token"]))
+    made = first_factor(world)
+    assert made["ended"] == 1
+    run(world.login(password=made["ticket"]))
+    run(world.login(password=f"{PASSWORD} {next_code(world)}"))
+
+
+def test_only_the_password_of_a_member_without_a_factor_sets_up_the_first_one(world):
+    with pytest.raises(NotAllowed):
+        first_factor(world)
+    require(world, "all")
+    for wrong in ({"password": "wrong horse"}, {"code": "x"}, {"user": "eve"}):
+        with pytest.raises(LoginRefused):
+            first_factor(world, **wrong)
+    with pytest.raises(UsageError):
+        first_factor(world, secret=b"")
+    first_factor(world)
+    with pytest.raises(CodeNeeded):
+        first_factor(world)
+
+
+def test_a_required_factor_cannot_be_removed_or_reset_away(world):
+    alice = world.caller(enrolled(world))
+    require(world, "all")
+    with pytest.raises(NotAllowed, match="requires a second factor"):
+        call(world, "set_totp", alice, password=f"{PASSWORD} {next_code(world)}")
+    with pytest.raises(NotAllowed, match="not an administrator"):
+        call(world, "set_settings", alice, second_factor="")
+    accept(world, call(world, "invite", user="alice", again=True))
+    with pytest.raises(FactorNeeded):
+        run(world.login())
+    require(world, "")
+    run(world.login())
+
+
+def test_a_factor_is_required_only_where_all_core_nodes_obey(world):
+    with pytest.raises(UsageError, match="admits earlier ones"):
+        call(world, "set_settings", second_factor="all")
+    require(world, "all")
+    for older in ("0.5", ""):
+        with pytest.raises(NotAllowed, match="no second factor"):
+            call(world, "set_settings", oldest_release=older)
 
 
 def test_codes_are_those_of_rfc_6238():
