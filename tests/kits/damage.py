@@ -56,6 +56,7 @@ _KINDS = {
     OF_NATS: """node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*
         node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt node/fabric/*/lost/*
         node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt node/vo/*/site/*/lost/*""",
+    Fate("", "syslog gets entries again: see test_audit_syslog.py"): "node/vo/*/syslog-cursors.json",
     Fate("", "a damaged spare is written anew: see test_spares.py"): "node/*.spare node/*.damaged node/repairs",
     Fate("", "not damaged by this test"): """node/fs/*/site-*/* node/roots/* node/scratch/* personal.json node/fs/*/osd/witness.json
         node/core-backup.json core-backup/* restore.json restore/* restore-trial/* replaced-*/*""",

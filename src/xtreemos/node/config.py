@@ -147,6 +147,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Members, such as `["carol@physics"]`, who see their VO's jobs on this machine in the console, and can end its reservations."""
     audit_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
     """How much of each audit log is kept. Older segments are deleted, and 0 keeps everything."""
+    audit_syslog: str = ""
+    """The socket of syslog, usually `"/dev/log"`. Each audit entry is copied there."""
     metrics: str = ""
     """The address at which Prometheus reads the metrics, such as `"127.0.0.1:9176"`. Anyone who reaches it sees the names,
     programs and usage of guests."""

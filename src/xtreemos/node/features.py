@@ -289,6 +289,7 @@ class Features:
             self.oversight,
             AuditService(node.paths, node.vos),
             PerVo(node.spawn, "audit retention", lambda runtime: expire_for_ever(node.paths, runtime.vo, runtime.ask_cda)),
+            *self._audit_forwarders(),
             *self._removers(),
             self.quorum,
             self.sites,
@@ -308,6 +309,14 @@ class Features:
             self.core,
             self.advertising,
         ]
+
+    def _audit_forwarders(self) -> list[Component]:
+        node = self._node
+        if not (address := node.config.audit_syslog):
+            return []
+        from xtreemos.node.vo.audit_syslog import forward_for_ever  # most nodes do not need it
+
+        return [PerVo(node.spawn, "audit to syslog", lambda runtime: forward_for_ever(node.paths, runtime.vo, address))]
 
     def _removers(self) -> list[Component]:
         """Return the components that remove what is left of a VO or of a person."""
@@ -384,7 +393,7 @@ class Features:
 
     def _build_addresses(self) -> None:
         node = self._node
-        self.lingering = Lingering(self.jobs)
+        self.lingering = Lingering(self.jobs, lambda vo, user: node.vos[vo].caps_of(user) if vo in node.vos else ())
         self.ssh = self.lingering.doors
         self.reachability = Reachability(node, self.ssh)
         self.lending = Lending(
@@ -515,7 +524,9 @@ class Features:
             to_cluster=self.cluster_logins.bound,
         )
         self.logins = Logins(node, by_ssh, seats)
-        self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)
+        self.consoles = Consoles(
+            node, seats, jobs.accounts.uid_for, jobs.guests.gids, lambda: jobs.cgroups if jobs.nests_groups else None
+        )
         self.mapped.use_enders(self.consoles.end_all_of, self.ssh.end_all_of, self.trees.end_agent_of)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)
 

@@ -77,7 +77,7 @@ def test_a_sign_in_ends_after_twelve_hours():
 def test_status_reports_a_console_that_is_switched_on_and_has_no_front(monkeypatch):
     settings = SimpleNamespace(console=None)
     monkeypatch.setattr(service, "usable_settings", lambda _paths: settings)
-    consoles = service.Consoles(SimpleNamespace(paths=SimpleNamespace(log="/log")), None, None, None)
+    consoles = service.Consoles(SimpleNamespace(paths=SimpleNamespace(log="/log")), None, None, None, None)
 
     async def is_well():
         assert consoles.trouble == ""

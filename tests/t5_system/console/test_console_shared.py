@@ -196,6 +196,23 @@ def test_a_member_changes_password_and_second_factor_only_with_the_present_passw
     until(lambda: "institute" not in Visitor(shared).get("/sign-in").text, "a VO without a provider offers none")
 
 
+def test_a_required_second_factor_is_set_up_at_the_sign_in(shared, page, student):
+    shared.out("xos vo require-totp all")
+    try:
+        page.context.clear_cookies()
+        page.goto("/sign-in")
+        sign_in(page, student, PASSWORD)
+        codes = totp.generator(base64.b32decode(page.locator("#key").inner_text()))
+        inspect(page, "first-factor")
+        page.get_by_label("Code of the new key").fill(codes.generate(time.time()).decode())
+        page.get_by_label("Your password").fill(PASSWORD)
+        press(page, "Sign in")
+        expect(page.locator(".who")).to_contain_text(student)
+    finally:
+        shared.out("xos vo require-totp off")
+    assert "one-time code" in Visitor(shared).post("/sign-in", vo="demo", user=student, password=PASSWORD).text
+
+
 def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared, echo):
     bob = Visitor(shared).sign_in("bob")
     assert ORIGIN in shared.out("xos nodes --json")
@@ -205,6 +222,7 @@ def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared,
     assert len(pids) >= 2, "the search finds the worker and the agent"
     for pid in pids:
         assert as_owner(shared, f"stat -c %U /proc/{pid}").startswith("bob")
+        assert "/vo=demo/user=bob/for=carriers\n" in as_owner(shared, f"grep ^0:: /proc/{pid}/cgroup")
         assert not re.search(r"[=:]/(home|xos)/", as_owner(shared, f"cat /proc/{pid}/environ"))
     job = bob.post("/run", command="env | tee shared-console.txt").headers["Location"].rpartition("/")[2]
     variables = shared.out(f"xos wait {job}; xos logs {job}", user="bob")

@@ -50,6 +50,22 @@ def test_only_its_user_reaches_a_server_that_a_session_has_left(grid, ssh):
         grid.sh(f"xos kill {job}")
 
 
+def test_a_session_leaves_no_background_process_beyond_a_cap_and_says_so(grid, ssh):
+    def leave(seconds):
+        return grid.sh(ssh(f"nohup sleep {seconds} >/dev/null 2>&1 & echo $XOS_JOB"), user="bob")
+
+    grid.out("xos vo cap bob --jobs 1")
+    first = leave(1001).stdout.decode().strip()
+    try:
+        second = leave(1002)
+        assert second.returncode
+        assert b"background processes were ended: the cap of bob is 1 job" in second.stderr
+        assert grid.out(ssh("ps -C sleep -o args="), user="bob") == "sleep 1001\n"
+    finally:
+        grid.sh(f"xos kill {first}", user="bob")
+        grid.out("xos vo cap bob --jobs none")
+
+
 def test_a_later_session_survives_the_kill_of_the_session_that_it_has_joined(grid, ssh):
     first, later = (grid.out(ssh(f"nohup sleep {seconds} >/dev/null 2>&1 & echo $XOS_JOB")).strip() for seconds in (1001, 1002))
     try:

@@ -101,6 +101,32 @@ def test_a_rescued_administrator_adds_a_second_factor_and_runs_a_robot(grid):
         grid.sh("xos vo remove frida; xos vo remove builder")
 
 
+def test_an_administrator_sets_up_a_required_factor_and_takes_their_tokens_along(grid):
+    greta, secret = laptop("greta"), b"a new password\n"
+    invitation = grid.out("xos vo invite greta --role admin").split()[-1]
+    grid.out(f"{greta} xos vo accept {invitation} --password-stdin", user=None, stdin=secret)
+    login = f"{greta} xos login greta@demo --password-stdin"
+    grid.out("xos vo require-totp admins")
+    try:
+        assert b"requires a second factor" in grid.sh(login, user=None, stdin=secret).stderr
+        with typing(grid, login) as process:
+            process.stdin.write(secret.decode())
+            key = next(line for line in process.stdout if "Enter this key" in line).split()[-1]
+            process.stdin.write(f"{totp.generator(base64.b32decode(key)).generate(time.time()).decode()}\n")
+            assert "logged in as greta@demo" in process.stdout.read()
+        grid.out(f"{greta} xos vo node invite --count 2", user=None)
+        token = grid.out(f"{greta} xos vo invite hans", user=None).split()[-1]
+        join = re.search(r"(\w+) +join +2 machines +greta", grid.out("xos vo token list"))[1]
+        assert "is revoked" in grid.out(f"xos vo token revoke {join}")
+        assert b"greta has made are revoked: 1" in grid.sh("xos vo suspend greta").stderr
+        assert b"not valid" in grid.sh(f"{greta} xos vo accept {token} --password-stdin", user=None, stdin=secret).stderr
+        assert "greta" not in grid.out("xos vo token list --json")
+    finally:
+        grid.out("xos vo require-totp off")
+        grid.sh(f"{greta} xos logout", user=None)
+        grid.sh("xos vo remove greta; xos vo remove hans")
+
+
 LIMITED = """
 xos run -n --node n2 --cwd /tmp -- sh -c 'echo one >/xos/demo/drop/one; ls /xos/demo'
 job=$(xos sub -n --cwd /tmp -- xos run -n -- cat /xos/demo/drop/one); xos wait $job; xos logs -f $job

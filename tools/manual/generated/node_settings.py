@@ -12,7 +12,7 @@ from xtreemos.node.config import NodeConfig
 _EDITED = {
     "Jobs": "slots transfers whole_cores dedicated health_every_s health_timeout_s away_s away_output_bytes",
     "Network": "network link_local private_networks rdma_fabric calls_out stores_by_relay exposed",
-    "Ownership and monitoring": "site owners audit_bytes metrics",
+    "Ownership and monitoring": "site owners audit_bytes audit_syslog metrics",
     "Core nodes": "relay_bytes_per_s provider_proxy provider_ca private_providers",
     "Addresses of jobs": "job_addresses part_addresses service_addresses",
 }

@@ -16,7 +16,7 @@ ACCOUNTS_GLOB: Final = "vo=*/user=*"
 """Matches the groups of all users, below the group of a node."""
 
 CARRIERS: Final = "for=carriers"
-"""In place of JOB: the native carriers of a user's parts. It is no job's group, so it is never frozen or checkpointed."""
+"""In place of JOB: the native carriers of a user's parts, and the user's console workers. It is no job's group, so it is never frozen or checkpointed."""
 
 _NAME: Final = r"[a-z0-9_][a-z0-9._-]*"
 _PATH: Final = re.compile(rf"/xtreemos-([^/\n]+)(?:/vo=({_NAME})/user=({_NAME}))?/({_NAME})")

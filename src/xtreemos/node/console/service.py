@@ -23,6 +23,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.identity.accounts import Account
+from xtreemos.foundation.linux.cgroups import Cgroups
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.foundation.values.console_origin import Origin, source_of
 from xtreemos.names import check_user
@@ -122,15 +123,21 @@ class Guesses:
 
 
 class Consoles(Component):
-    """The sign-ins of this node. `gids(user, vo)` are the numbers of a member's groups."""
+    """The sign-ins of this node. `gids(user, vo)` are the numbers of a member's groups. For `cgroups()` see `workers.running`."""
 
     def __init__(
-        self, node: Node, seats: Seats, uid_for: Callable[[str, str], int], gids: Callable[[str, str], tuple[int, ...]]
+        self,
+        node: Node,
+        seats: Seats,
+        uid_for: Callable[[str, str], int],
+        gids: Callable[[str, str], tuple[int, ...]],
+        cgroups: Callable[[], Cgroups | None],
     ) -> None:
         self._node = node
         self._seats = seats
         self._uid_for = uid_for
         self._gids = gids
+        self._cgroups = cgroups
         self._origin = ""
         self._has_wildcard = False
         self._guesses = Guesses()
@@ -256,7 +263,9 @@ class Consoles(Component):
         apps = origin.of_apps(tag) if self._has_wildcard or not origin.has_tls else ""
         gids = self._gids(account.user, account.vo)
         await _audit(runtime, sign_in, "console.sign_in")
-        async with workers.running(paths, tag, account, gids=gids, issued=sign_in.issued, origin=str(origin), apps=apps) as worker:
+        async with workers.running(
+            paths, tag, account, gids=gids, issued=sign_in.issued, origin=str(origin), apps=apps, cgroups=self._cgroups()
+        ) as worker:
             sign_in.outcome.set_result({"tag": tag, "socket": str(paths.sign_ins / tag / workers.SOCKET)})
             while not (worker.is_lost or sign_in.is_over(runtime, boot_clock_s())):
                 await asyncio.sleep(LOOK_S)

@@ -19,12 +19,14 @@ from typing import Final
 from xtreemos.aem.agent.login.session import pack
 from xtreemos.fabric import rpc
 from xtreemos.foundation.identity.accounts import Account
+from xtreemos.foundation.linux import cgroup_paths
+from xtreemos.foundation.linux.cgroups import Cgroups
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.foundation.values.console_origin import FRONT_UID
 from xtreemos.node.console.switch import END_S
 from xtreemos.node.daemons import CONSOLE_SERVICE
-from xtreemos.node.ssh.scope import member_scope
+from xtreemos.node.ssh.scope import KILLED_FIRST, member_scope
 from xtreemos.vo.client.cda_client import Issued
 
 START_S: Final = 120.0
@@ -50,13 +52,26 @@ def _place(folder: Path, uid: int) -> Iterator[socket.socket]:
 
 @contextlib.asynccontextmanager
 async def running(
-    paths: NodePaths, tag: str, account: Account, *, gids: Sequence[int], issued: Issued, origin: str, apps: str
+    paths: NodePaths,
+    tag: str,
+    account: Account,
+    *,
+    gids: Sequence[int],
+    issued: Issued,
+    origin: str,
+    apps: str,
+    cgroups: Cgroups | None,
 ) -> AsyncIterator[rpc.Peer]:
-    """Yield the connection to a worker that serves its pages. Raises what the worker or its agent says, and OSError."""
+    """Yield the connection to a worker that serves its pages. Raises what the worker or its agent says, CgroupError and OSError.
+
+    The worker enters the member's group in `cgroups` before it gets the session, so its agent begins there, too. `cgroups` is None
+    while members have no groups on this node.
+    """
     home = str(paths.sign_ins / tag / "home")
     env = {"PATH": SYSTEM_PATH, "HOME": home, "XOS_AGENT_DIR": home, "XOS_GRID": str(paths.dir), "LANG": "C.UTF-8"}
     python = [sys.executable, "-P", "-s", "-m", "xtreemos.console.shared.worker"]
-    argv = [*member_scope(f"console of {account.unix_name}"), *as_user(account.uid, gids), *python]
+    before = KILLED_FIRST if cgroups else member_scope(f"console of {account.unix_name}")  # systemd would move it out again
+    argv = [*before, *as_user(account.uid, gids), *python]
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     peer = rpc.over_unix(ours, {}, ours_odd=True, label="the console's worker")
@@ -72,6 +87,8 @@ async def running(
                 start_new_session=True,
             )
         try:
+            if cgroups:
+                await asyncio.to_thread(cgroups.charge_carrier, cgroup_paths.Account(account.vo, account.user), process.pid)
             session = base64.b64encode(pack(issued)).decode()
             params = {"vo": account.vo, "user": account.user, "session": session, "origin": origin, "apps": apps}
             await peer.call("start", params, timeout_s=START_S, fds=[listener.fileno()])

@@ -4,6 +4,9 @@ Such a *lingering* session remains the foreground job that it was, with its limi
 joins its PID namespace, and gets its ports through `mirrors`. The job ends with its login, or when the agent stays away too long.
 Of several lingering sessions that were open at the same time, a new session joins only the oldest.
 
+A session does not wait for a cap, or its user could not log in to end anything. It is refused when it would begin to linger beside
+so many of the user's lingering sessions on this node that they exceed a cap.
+
 An interactive login (`seats`) is no job. Its processes keep the connection's network, and have the same mirrors and the same end.
 """
 
@@ -12,11 +15,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from xtreemos.aem import cluster_login
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import caps
+from xtreemos.aem.scheduling.model import Resources
 from xtreemos.errors import TryLater
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s, span
@@ -38,11 +43,25 @@ ONLY_GUESTS: Final = "later-sessions"
 """Init reports this name when the job has no process left, but other sessions still use its PID namespace."""
 
 
+def _counted(job: RunningAttempt) -> Resources:
+    return caps.of_parts(Resources(job.use.cpus or 0.0, gpus=job.gpus), 1)
+
+
+def why_beyond_cap(own: Sequence[caps.Cap], job: RunningAttempt, kept: Sequence[RunningAttempt]) -> str:
+    """Return the cap that a session would exceed beside the `kept` ones of its user; "" if there is none. Pure."""
+    used = sum((_counted(one) for one in kept if (one.vo, one.user) == (job.vo, job.user)), Resources())
+    return next(filter(None, (caps.reached(cap, used, _counted(job)) for cap in own)), "")
+
+
 class Lingering(JobHook, Component):
     """The jobs of a node's ssh connections."""
 
-    def __init__(self, jobs: LocalJobs) -> None:
+    def __init__(self, jobs: LocalJobs, caps_of: Callable[[str, str], Sequence[caps.Cap]] = lambda _vo, _user: ()) -> None:
+        """`caps_of(vo, user)` returns the caps that bind a member."""
         self._jobs = jobs
+        self._caps_of = caps_of
+        self._kept: set[str] | None = None
+        """The attempts that may linger. Those that an earlier xosd has kept stay, also under a lower cap."""
         self.doors = SshDoors(jobs.paths, jobs.node, jobs.take_net, jobs.give_net, wait_jobs=self._wait_jobs, changed=self._mirror)
         self._mirrors = Mirrors()
         self._starting: dict[str, tuple[tuple[str, str], ...]] = {}
@@ -100,6 +119,22 @@ class Lingering(JobHook, Component):
         found = [(one, job) for one, job in self._sessions() if job.left != ONLY_GUESTS and (job.left or one.is_closed)]
         return sorted(found, key=lambda row: row[1].started_at)
 
+    async def enforce_caps(self) -> None:
+        """End the sessions that have just begun to linger beyond a cap. Their `why` says so."""
+        lingering = [job for _connection, job in self._lingering() if not job.why]
+        kept = [job for job in lingering if self._kept is None or job.key in self._kept]
+        refused = []
+        for job in [one for one in lingering if self._kept is not None and one.key not in self._kept]:
+            if why := why_beyond_cap(self._caps_of(job.vo, job.user), job, kept):
+                job.must_end(f"the session's background processes were ended: {why}; use `xos sub`")
+                refused.append(job)
+            else:
+                kept.append(job)
+        self._kept = {job.key for job in kept}
+        for job in refused:
+            self._jobs.say(job, job.why)
+        await asyncio.shield(asyncio.gather(*map(self._jobs.end, refused)))  # a caller may leave, and no later pass ends them
+
     async def _wait_jobs(self, connection: Connection) -> None:
         await self._jobs.wait_life()
         while self._jobs_of(connection):
@@ -145,6 +180,7 @@ class Lingering(JobHook, Component):
     async def run(self) -> None:
         await self._jobs.wait_life()
         while True:
+            await self.enforce_caps()
             self._mirror()
             await self._end_abandoned()
             if not self.doors.connections:

@@ -276,7 +276,9 @@ class SshLogins:
         """Let ssh return when the program has exited, although its background processes keep the job running."""
         while running.program_exit is None:
             await self._jobs.wait_change()
-        call.send_event({"type": "left", "exit": running.program_exit})
+        await self._lingering.enforce_caps()
+        if not running.why:  # else ssh returns with the job's end, and prints the reason
+            call.send_event({"type": "left", "exit": running.program_exit})
 
     async def _attach(self, running: RunningAttempt, call: ServerCall, params: dict[str, Any]) -> Any:
         try:

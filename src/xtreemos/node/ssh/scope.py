@@ -13,13 +13,16 @@ SLICE = "user-xtreemos.slice"
 """By this name systemd gives all members together the limits of one local user (`user-.slice.d`)."""
 
 
+KILLED_FIRST = ("choom", "--adjust", str(OOM_SCORE), "--")
+"""Goes before a command that the kernel is to kill before the daemons when memory runs out."""
+
+
 def member_scope(description: str) -> list[str]:
     """Return the arguments that root puts before a member's command; the command keeps the process id.
 
     When memory runs out, the kernel kills such a process before the daemons, as it does with jobs. Under systemd the command also gets
     a scope of its own.
     """
-    score = ["choom", "--adjust", str(OOM_SCORE), "--"]
     if not unit.is_booted():
-        return score
-    return [*unit.NEW_SCOPE, f"--slice={SLICE}", f"--description=XtreemOS: {description}", "--", *score]
+        return [*KILLED_FIRST]
+    return [*unit.NEW_SCOPE, f"--slice={SLICE}", f"--description=XtreemOS: {description}", "--", *KILLED_FIRST]

@@ -8,6 +8,7 @@ import pytest
 
 from kits.admission import job as spec_of
 from xtreemos.aem.jobspec import Winsize
+from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.errors import TryLater
 from xtreemos.node.jobs.running_attempt import AwayBounds, RunningAttempt
 from xtreemos.node.people import lingering
@@ -33,6 +34,30 @@ def test_a_session_without_a_connection_ends_when_its_own_agent_stays_away(monke
         answer = asyncio.run(keeper._list(SimpleNamespace(caller=SimpleNamespace(vo="demo", sid=sid), params={})))
         asyncio.run(keeper._end_abandoned())
         assert (answer["jobs"], jobs.end.await_count) == (listed, ends)
+
+
+@pytest.mark.parametrize("cap", [Cap("alice", jobs=2), Cap("alice", cores=2)])
+def test_a_session_that_would_linger_beyond_a_cap_is_ended(cap):
+    jobs, own = MagicMock(live={}, end=AsyncMock()), [cap]
+    keeper = lingering.Lingering(jobs, lambda _vo, _user: own)
+
+    def session(user="alice", *, left="sleep"):
+        number = len(jobs.live)
+        job = RunningAttempt(f"j{number}", 1, user, "demo", "own", "sh", leased=False, detached=False, tty=False, started_at=number)
+        job.changes("running", {"left": left.split()})
+        jobs.live[job.key] = job
+        keeper.doors.connections[-number] = SimpleNamespace(vo="demo", user=user, jobs={job.key: ""}, is_closed=False)
+        asyncio.run(keeper.enforce_caps())
+        return job
+
+    first, *_others = session(), session("bob"), session(left=""), session()
+    third = session()
+    assert "the cap of alice is 2" in third.why
+    first.changes("running", {"left": [lingering.ONLY_GUESTS]})
+    session()
+    own[:] = [Cap("alice", jobs=1)]  # a lower cap ends no session that lingers already
+    session(left="")
+    assert [call.args for call in jobs.end.await_args_list] == [(third,)]
 
 
 def with_closed_seats(count):
