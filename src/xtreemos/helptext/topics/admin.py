@@ -148,7 +148,7 @@ _LOGINS: Final = {
             "Print a token for it": "xos vo robot token ci",
         },
     ),
-    "xos vo token": Details(Place.LOGIN, {"List the open tokens": "xos vo token list"}),
+    "xos vo token": Details(None, {"List the open tokens": "xos vo token list"}),
     "xos vo token list": Details(Place.LOGIN, {"List the open tokens and their makers": "xos vo token list"}),
     "xos vo token revoke": Details(Place.LOGIN, {"Revoke an invitation that has leaked": "xos vo token revoke ID"}),
     "xos vo require-totp": Details(Place.LOGIN, {"Require a second factor of administrators": "xos vo require-totp admins"}),

@@ -165,9 +165,7 @@ class Members:
             return msgspec.structs.replace(old, state="invited", password="", token=token.id)
 
         entered = await desk.registry.users.change(user, enter)
-        if entered.has_been_used and (address := (await personal_data.read(desk, user)).mail):
-            # The notice is queued before the token exists, and goes to the address that this call may replace.
-            await Outbox(desk).add(user, texts.reset(desk.vo, user, by=str(caller), to=address))
+        await self._warn_of_reset(caller, entered)
         if params.until:
             await desk.registry.end_dates.put(user, EndDates(user=user, member_until=params.until))
         if params.person:
@@ -192,6 +190,12 @@ class Members:
         if caller.kind == "user":
             await self._send(token, record, announce=params.announce if entered.is_unused else 1)
         return {"user": user, "token": token.text(), "expires_at": record.expires_at, "active": is_active, "mailed": mailed}
+
+    async def _warn_of_reset(self, caller: Caller, user: User) -> None:
+        """Queue the notice to the owner of a used account. Call it before the token exists, and before the address is replaced."""
+        desk = self.desk
+        if user.has_been_used and (address := (await personal_data.read(desk, user.name)).mail):
+            await Outbox(desk).add(user.name, texts.reset(desk.vo, user.name, by=str(caller), to=address))
 
     async def _send(self, token: Token, record: TokenRecord, *, announce: int) -> None:
         """Queue the messages about an invitation."""
