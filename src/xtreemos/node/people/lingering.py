@@ -30,7 +30,7 @@ from xtreemos.node.jobs.auxiliary_jobs import as_transfer
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.orphans import ORPHAN_S
-from xtreemos.node.jobs.refusals import NoSuchJob
+from xtreemos.node.jobs.refusals import NoSuchJob, OwnerRefuses
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.people.mirrors import Mirrors, Network
@@ -41,6 +41,15 @@ SEATS_EACH_MAX: Final = 32
 """No job slots bound a user's lingering interactive logins, and each counts among the node's connections."""
 ONLY_GUESTS: Final = "later-sessions"
 """Init reports this name when the job has no process left, but other sessions still use its PID namespace."""
+
+
+_BEYOND_CAP: Final = "the session's background processes were ended"
+
+
+def check_not_refused(job: RunningAttempt) -> None:
+    """Raise OwnerRefuses if a cap has ended a session. Its program may have exited with 0, which ssh must not report."""
+    if job.why and job.why.startswith(_BEYOND_CAP):
+        raise OwnerRefuses(job.why, "end another session with `xos kill`, or use `xos sub`")
 
 
 def _counted(job: RunningAttempt) -> Resources:
@@ -126,7 +135,7 @@ class Lingering(JobHook, Component):
         refused = []
         for job in [one for one in lingering if self._kept is not None and one.key not in self._kept]:
             if why := why_beyond_cap(self._caps_of(job.vo, job.user), job, kept):
-                job.must_end(f"the session's background processes were ended: {why}; use `xos sub`")
+                job.must_end(f"{_BEYOND_CAP}: {why}")
                 refused.append(job)
             else:
                 kept.append(job)

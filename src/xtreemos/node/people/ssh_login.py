@@ -35,7 +35,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.jobs.service import NotForYou
-from xtreemos.node.people.lingering import Lingering
+from xtreemos.node.people.lingering import Lingering, check_not_refused
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.vouching import seeded
 from xtreemos.node.policy.node_policy import SshAction
@@ -268,9 +268,11 @@ class SshLogins:
     async def _follow(self, running: RunningAttempt, call: ServerCall, params: dict[str, Any]) -> Any:
         reporting = asyncio.create_task(self._report_left(running, call), name=f"left {running.key}")
         try:
-            return await (self._attach(running, call, params) if call.params.get("tty") else self._wait(running, call))
+            answer = await (self._attach(running, call, params) if call.params.get("tty") else self._wait(running, call))
         finally:
             reporting.cancel()
+        check_not_refused(running)
+        return answer
 
     async def _report_left(self, running: RunningAttempt, call: ServerCall) -> None:
         """Let ssh return when the program has exited, although its background processes keep the job running."""

@@ -10,6 +10,7 @@ from kits.admission import job as spec_of
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.errors import TryLater
+from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running_attempt import AwayBounds, RunningAttempt
 from xtreemos.node.people import lingering
 from xtreemos.node.people.mirrors import Mirror, Network, plan
@@ -52,7 +53,9 @@ def test_a_session_that_would_linger_beyond_a_cap_is_ended(cap):
 
     first, *_others = session(), session("bob"), session(left=""), session()
     third = session()
-    assert "the cap of alice is 2" in third.why
+    lingering.check_not_refused(first)
+    with pytest.raises(OwnerRefuses, match="the cap of alice is 2"):
+        lingering.check_not_refused(third)
     first.changes("running", {"left": [lingering.ONLY_GUESTS]})
     session()
     own[:] = [Cap("alice", jobs=1)]  # a lower cap ends no session that lingers already
