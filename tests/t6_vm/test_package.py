@@ -205,6 +205,34 @@ def test_when_memory_runs_out_the_user_above_his_booking_is_killed(node, dave):
     assert "node out of memory" in said
 
 
+@pytest.mark.parametrize(
+    "load",
+    [
+        "for i in $(seq 24); do head -c 5M /dev/zero >/dev/shm/$i; done",
+        "for i in $(seq 12); do dd if=/dev/zero bs=10M count=1 status=none | sleep 1000 & done",
+    ],
+    ids=["shm", "small-processes"],
+)
+def test_a_job_within_its_booking_is_not_killed_for_the_memory_of_another_member(node, dave, load):
+    keep = 'import signal as s; s.pthread_sigmask(s.SIG_BLOCK, [10]); a = b"x" * (200 << 20); print("ready", flush=True); s.sigwait([10])'
+    group = f"{JOBS}/vo=physics/user=dave"
+    kills = f"sed -n 's/^oom_kill //p' {group}/memory.events"
+    try:
+        node.out("xos up --memory 300M")
+        node.wait(f"test $(cat {JOBS}/memory.max) = {300 * MIB} && {RUN} -n -- true")
+        booked = begin(node, f"exec python3 <(cat <<\\E\n{keep}\nE\n)", options="--memory 230M")
+        before = int(node.out(f"{dave} {RUN} -n -- true; {kills}"))
+        greedy = node.out(f"{dave} {SUB} -- bash -c '{load}; sleep 1000'")
+        node.wait(f"test $({kills}) -gt {before} || {dave} xos ps -a {greedy} | grep -q 'out of memory'")
+        assert node.out(f"cat {group}/memory.max") in (str(70 * MIB), "max")  # it ends with the user's last job
+        assert int(node.out(f"cat {group}/pids.max")) < int(node.out(f"cat {JOBS}/pids.max"))
+        node.out(f"xos kill -USR1 {booked}; xos wait {booked}")
+        node.sh(f"{dave} xos kill -9 {greedy}")
+    finally:
+        node.out("xos up --memory auto")
+        node.wait(f"test $(cat {JOBS}/memory.max) -gt {300 * MIB} && {RUN} -n -- true")
+
+
 def test_booked_cores_are_a_cpuset(node):
     assert node.out(f"{RUN} --cpus 1 -- cat /sys/fs/cgroup/cpuset.cpus") == "0"
     assert node.out(f"{RUN} -- nproc") == "1"

@@ -186,6 +186,7 @@ class SandboxSpec:
     """The job may create user namespaces and mount in them. Nothing covers its /proc, or the kernel would refuse it a new one."""
     locks_memory: bool = False
     """RLIMIT_MEMLOCK is unlimited. Locked pages still count against the limits of the job's control groups."""
+    oom_score: int = OOM_SCORE
     allows_root: bool = False
     is_spare: bool = False
     """Its init waits for jobs (see `spare_of`)."""
@@ -375,7 +376,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             "cwd": "/",
             "capabilities": dict.fromkeys(("bounding", "effective", "inheritable", "permitted", "ambient"), empty),
             "noNewPrivileges": True,
-            "oomScoreAdj": OOM_SCORE,
+            "oomScoreAdj": spec.oom_score,
             **({"rlimits": [_ANY_LOCKED]} if spec.locks_memory else {}),
         },
         "root": {"path": spec.root or "rootfs", "readonly": True},

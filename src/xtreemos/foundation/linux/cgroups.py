@@ -71,6 +71,15 @@ class Stats:
 
 
 @dataclass(frozen=True, slots=True)
+class Holding:
+    """What the kernel cannot take from a group without killing. `shared_bytes`, a part of `memory_bytes`, can outlive its processes."""
+
+    memory_bytes: int = 0
+    shared_bytes: int = 0
+    threads: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Group:
     """One job's groups: `v2` for membership, freezing and killing; `v1` where limits live on a hybrid machine."""
 
@@ -222,17 +231,48 @@ class Cgroups:
         if (file := self._memory_limit_file(self.all_jobs)) is not None:
             _write(file, str(limit_bytes))
 
-    def limit_accounts(self, limits: Mapping[Account, int]) -> None:
-        """Limit the memory of all jobs of these users, in bytes for each, and lift the limit of the other users."""
-        errors: list[OSError] = []
-        for account, group in self.each_account().items():
-            try:
-                if (file := self._memory_limit_file(group)) is not None and file.exists():
-                    _write(file, str(limits.get(account, "max" if file.name == "memory.max" else -1)))
-            except OSError as error:  # the other accounts still get their limits
-                errors.append(error)
-        if errors:
-            raise errors[0]
+    def threads_of_machine(self) -> int | None:
+        """Return the `pids.max` of a machine that is a container, if it has one."""
+        folder = self.all_jobs.folder("pids")
+        limit = _read(file).strip() if folder and (file := folder.parent / "pids.max").exists() else ""
+        return int(limit) if limit.isdigit() else None
+
+    def limit_all_threads(self, count: int) -> None:
+        """Limit the threads and processes of all jobs together, if the machine has that controller."""
+        if (folder := self.all_jobs.folder("pids")) is not None:
+            _write(folder / "pids.max", str(count))
+
+    def limit_account(self, account: Account, limits: Limits) -> None:
+        """Limit the memory and the threads of all jobs of a user, as far as the machine has these controllers.
+
+        If the jobs hold more memory than the kernel can reclaim, v2 kills some of their processes, and v1 only stops their growth.
+        """
+        path = account_path(self.tag, account)
+        if not (self._v1 or self._native):
+            return
+        for mount in {self._v2, *(self._v1[name] for name in CONTROLLERS if name in self._v1)}:
+            (mount / path[1:]).mkdir(parents=True, exist_ok=True)
+        group = self._existing(path)
+        self._hand_down(group.v2.parent)
+        if (folder := group.folder("pids")) is not None:
+            _write(folder / "pids.max", str(limits.pids_max or "max"))
+        if (file := self._memory_limit_file(group)) is None:
+            return
+        try:
+            _write(file, str(limits.memory_bytes or ("max" if file.name == "memory.max" else -1)))
+        except OSError as error:
+            if error.errno == errno.EBUSY:
+                _write(file, str(int(_read(file.with_name("memory.usage_in_bytes"))) + CHARGE_BYTES_MAX))
+            raise
+
+    def holding(self, account: Account) -> Holding:
+        """Return what all jobs of a user hold; zeros where the group or a controller is missing."""
+        group = self._existing(account_path(self.tag, account))
+        memory, pids = group.folder("memory"), group.folder("pids")
+        stat = _table_unless_gone(f"{memory}/memory.stat") if memory else {}
+        shared_bytes = stat.get("total_shmem", stat.get("shmem", 0))
+        memory_bytes = stat.get("total_rss", stat.get("anon", 0)) + shared_bytes
+        return Holding(memory_bytes, shared_bytes, int(_read(f"{pids}/pids.current")) if pids else 0)
 
     def memory_fraction(self) -> float:
         """Return the part of their common limit that all jobs hold, without the page cache; 0 if there is no limit."""

@@ -25,6 +25,11 @@ def may_take(own: int, free: int, ratio: float = RATIO) -> bool:
     return own < ratio * free
 
 
+def share_of(left: int) -> int:
+    """Return how much a member may hold in all, by the rule of `may_take`, if the other members leave `left`."""
+    return max(0, left) * RATIO // (RATIO + 1)
+
+
 class Shares(Generic[Member]):
     """Counts the entries of one table by member. The caller asks `has_room`, and chooses the error."""
 

@@ -19,6 +19,7 @@ from xtreemos.node.jobs.running_attempt import RunningAttempt
 
 THREADS_MIN: Final = 4096
 HELPERS_PER_RANK: Final = 64
+PIDS_MAX: Final = 1 << 22  # of any Linux
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,13 @@ class Sizes:
         """
         cores = math.ceil(cpus) if cpus else self.cores
         return max(THREADS_MIN, min(cores * (2 * cores + HELPERS_PER_RANK), self.threads // 4))
+
+    def all_threads_max(self, container_max: int | None = None) -> int:
+        """Return the `pids.max` of all jobs together, which leaves a quarter to the owner and the daemons.
+
+        `container_max` is the limit of a machine that is a container.
+        """
+        return min(self.threads or PIDS_MAX, container_max or PIDS_MAX) * 3 // 4
 
     def tmp_bytes(self, memory_bytes: int | None) -> int:
         """Return the size of a job's /dev/shm, and of a /tmp in memory. Half of the machine is Linux's own default."""
@@ -61,6 +69,6 @@ class ThreadLimitNotice(JobHook):
             cure = "start fewer, for example with OMP_NUM_THREADS=1 for MPI ranks"
             self._say(
                 running,
-                f"{who} limit of {limit} threads and processes, or a lower one of the machine, so some could not start; {cure}",
+                f"{who} limit of {limit} threads and processes, or your share of the node's, so some could not start; {cure}",
             )
         return record

@@ -1,36 +1,59 @@
-"""Protects the machine's owner and daemons from jobs, and modest users from greedy ones.
+"""Protects the machine's owner and daemons from jobs, and each user's jobs from those of other users.
 
-All jobs together get the lowest processor priority and one memory limit. At that limit the kernel kills the process with the highest
-score, which by default is the largest one. So while memory is scarce, the processes of the user who is furthest above his bookings
-get the highest `oom_score_adj`. Nothing is stored: each pass sets the scores of all jobs.
+All jobs together get the lowest processor priority, one limit of memory and one of threads. Each user gets a share of those threads.
+
+A job with `--memory` cannot exceed its booking, and must not be killed for the memory of others. Most jobs use far less than they
+book, so other users may use the rest until it is needed. Three rules make that safe:
+
+- Each user's control group has a limit, which leaves the bookings of other users some headroom. A greedy user reaches that limit
+  before the node reaches its own, and the kernel then kills within that group.
+- A booked job that grows quickly does reach the node's limit. The kernel then kills the process with the highest score, which is its
+  share of the limit in thousandths plus its `oom_score_adj`. Any process without a booking scores above every booked one, and the
+  processes of the user who is furthest above his bookings score highest.
+- Files in memory outlive the process that the kernel kills, so the kernel would go on to the booked job. They must therefore fit into
+  the memory that nobody has booked, or the node kills their whole job.
 
 Children may book the memory of their parents again, or they would wait for each other. While bookings thus exceed the node, the
 borrowed memory counts only once, and the kernel keeps the borrower's jobs together out of the memory that other users have booked.
+
+Nothing is stored: each pass derives the limits and scores from the live attempts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import errno
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from xtreemos.aem.status import ExitRecord
+from xtreemos.foundation.jobd.reasons import REASON_NODE_MEMORY
 from xtreemos.foundation.jobd.sandbox import OOM_SCORE
 from xtreemos.foundation.linux.cgroup_paths import Account
-from xtreemos.foundation.linux.cgroups import Cgroups
+from xtreemos.foundation.linux.cgroups import CgroupError, Cgroups, Holding, Limits
+from xtreemos.foundation.util.shares import share_of
 from xtreemos.node.component import Component
-from xtreemos.node.jobs.hooks import JobHook, KnownToJobd
-from xtreemos.node.jobs.running_attempt import RunningAttempt
+from xtreemos.node.jobs.hooks import JobHook, KnownToJobd, Start
+from xtreemos.node.jobs.implicit_limits import probe_sizes
+from xtreemos.node.jobs.running_attempt import SANDBOX, RunningAttempt
 
 log = logging.getLogger(__name__)
 
 RESERVE_BYTES_MIN: Final = 512 << 20
 RESERVE_BYTES_MAX: Final = 8 << 30
+UNBOOKED_BYTES_MIN: Final = 64 << 20
+"""Each user may use so much without a booking, or no shell could start on a node whose memory is all booked."""
+HEADROOM_PART: Final = 10
+"""The unused memory of bookings stays free up to this fraction of the node's limit."""
 VICTIM_SCORE: Final = 1000
 INTERVAL_S: Final = 0.5
+KILLED_MAX: Final = 256
 
 
 class Booking(NamedTuple):
@@ -42,6 +65,8 @@ class Booking(NamedTuple):
     depth: int = 0
     """See `JobSpec.depth`."""
     lends: bool = False
+    is_started: bool = True
+    """False while its processes do not exist yet, or CRIU is setting their scores."""
 
 
 def reserve_bytes(machine_bytes: int) -> int:
@@ -98,17 +123,69 @@ def choose_victim(uses: Iterable[tuple[Booking, int]]) -> Account | None:
     return next((account for account, excess_bytes in excess.most_common(1) if excess_bytes > 0), None)
 
 
-def set_scores(cgroups: Cgroups, bookings: Iterable[Booking], *, is_scarce: bool) -> None:
-    """Give the victim's processes the highest score if memory is scarce, and all others the usual one."""
-    groups = {booking: cgroups.adopt(booking.container, booking.account) for booking in bookings}
-    victim = choose_victim((booking, cgroups.stats(group).memory_bytes) for booking, group in groups.items()) if is_scarce else None
-    for booking, group in groups.items():
-        score = VICTIM_SCORE if booking.account == victim else OOM_SCORE
-        for pid in cgroups.pids(group):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
-                file = Path(f"/proc/{pid}/oom_score_adj")
-                if int(file.read_text()) != score:
-                    file.write_text(str(score))
+def memory_limits(bookings: Sequence[Booking], held: Mapping[Account, Holding], capacity_bytes: int) -> dict[Account, int]:
+    """Return the memory limit of each user in `held` from whom a booking needs protection.
+
+    Beyond his own bookings, a user gets what the other users and their headroom leave, but at least an equal part.
+    """
+    booked = _by_account(without_borrowed(bookings, capacity_bytes))
+    used = Counter({account: one.memory_bytes for account, one in held.items()})
+    unused, excess = booked - used, used - booked
+    booked_bytes, unused_bytes, excess_bytes = booked.total(), unused.total(), excess.total()
+    limits = borrowers_limits(bookings, capacity_bytes)
+    for account in held.keys() - limits.keys():
+        if booked[account] < booked_bytes:
+            lent_bytes = max(0, unused_bytes - unused[account] - capacity_bytes // HEADROOM_PART)
+            spare_bytes = capacity_bytes - booked_bytes + lent_bytes
+            equal_bytes = spare_bytes // (len(excess) + (account not in excess))
+            limits[account] = booked[account] + max(spare_bytes - excess_bytes + excess[account], equal_bytes, UNBOOKED_BYTES_MIN)
+    return limits
+
+
+def choose_hoarder(bookings: Sequence[Booking], held: Mapping[Account, Holding], capacity_bytes: int) -> Account | None:
+    """Return the user with the most shared memory beyond his bookings, if such memory reaches into the bookings of other users."""
+    booked = _by_account(without_borrowed(bookings, capacity_bytes))
+    excess = Counter({account: one.shared_bytes for account, one in held.items()}) - booked
+    if excess.total() <= max(capacity_bytes - booked.total(), UNBOOKED_BYTES_MIN):
+        return None
+    ((account, _excess_bytes),) = excess.most_common(1)
+    return account if booked[account] < booked.total() else None
+
+
+def thread_limit(others_count: int, count_max: int) -> int:
+    """Return a user's limit of threads while the other users have `others_count`."""
+    return max(1, share_of(count_max - others_count))
+
+
+def booked_score(booked_bytes: int, capacity_bytes: int) -> int:
+    """Return the `oom_score_adj` of a booked job. It is no lower than necessary, because the owner's processes have 0."""
+    return max(0, OOM_SCORE - math.ceil(1000 * booked_bytes / capacity_bytes))
+
+
+def scores(bookings: Sequence[Booking], victim: Account | None, capacity_bytes: int) -> dict[str, int]:
+    """Return the `oom_score_adj` of each container. A victim's own bookings protect his jobs, unless he has booked memory twice."""
+    largest_bytes = max((one.memory_bytes for one in bookings), default=0)
+    unbooked_score = max(OOM_SCORE, math.ceil(1000 * largest_bytes / capacity_bytes))
+    is_borrower = victim in borrowers_limits(bookings, capacity_bytes)
+
+    def score(one: Booking) -> int:
+        if one.account == victim and (is_borrower or not one.memory_bytes):
+            return VICTIM_SCORE
+        return booked_score(one.memory_bytes, capacity_bytes) if one.memory_bytes else unbooked_score
+
+    return {one.container: score(one) for one in bookings}
+
+
+def _set_score(pids: Iterable[int], score: int) -> bool:
+    """Give processes a score, and tell whether all had it already. Only then has no new child inherited the former score."""
+    had_it = True
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
+            file = Path(f"/proc/{pid}/oom_score_adj")
+            if int(file.read_text()) != score:
+                file.write_text(str(score))
+                had_it = False
+    return had_it
 
 
 def _machine_memory() -> tuple[int, int]:
@@ -117,8 +194,108 @@ def _machine_memory() -> tuple[int, int]:
     return rows["MemTotal:"], rows["MemAvailable:"]
 
 
+class Enforcer:
+    """Applies the rules to the kernel. Its methods block, and are called by one thread at a time."""
+
+    def __init__(self, cgroups: Cgroups, capacity_bytes: int, threads_max: int) -> None:
+        self._cgroups = cgroups
+        self._capacity_bytes = capacity_bytes
+        self._threads_max = threads_max
+        self._idle = Limits(pids_max=thread_limit(0, threads_max))
+        self._limits: dict[Account, Limits | None] = {}  # None: the kernel has refused the latest limits
+        self._scores: dict[str, int] = {}  # of the containers whose processes all have it
+        self._has_scores = True  # an earlier xosd may have set some
+        self._active: Container[Account] = ()
+        self._is_contended = False
+        self._trouble = ""
+        self.killed: deque[str] = deque(maxlen=KILLED_MAX)
+        """The latest containers that were killed for their files in memory."""
+
+    def is_ready_for(self, account: Account) -> bool:
+        """Tell whether the present limits of a user suit a further job without a booking. This does not block."""
+        return account in self._active or (account in self._limits and not self._is_contended)
+
+    def enforce(self, bookings: Sequence[Booking]) -> None:
+        """Make one pass. A failure is logged once, and the next pass tries again."""
+        try:
+            held = {account: self._cgroups.holding(account) for account in {one.account for one in bookings}}
+            self._update_scores(bookings, held)  # first, because a lower limit may kill
+            errors = self._update_limits(bookings, held, postponed=self._kill_hoarding_job(bookings, held))
+        except OSError as error:
+            errors = [error]
+        if errors and str(errors[0]) != self._trouble:
+            log.warning("cannot protect the users' jobs from each other: %s", errors[0])
+        self._trouble = str(errors[0]) if errors else ""
+
+    def _kill_hoarding_job(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> Account | None:
+        """Kill one job whose files in memory endanger a booking; return its user for as long as those files exist."""
+        if (hoarder := choose_hoarder(bookings, held, self._capacity_bytes)) is None:
+            return None
+        unbooked = [one.container for one in bookings if one.account == hoarder and not one.memory_bytes]
+        groups = {container: self._cgroups.adopt(container, hoarder) for container in unbooked}
+        sizes = Counter({container: self._cgroups.shared_bytes(group) for container, group in groups.items()})
+        booked_bytes = _by_account(bookings)[hoarder]
+        if 2 * sizes.total() < held[hoarder].shared_bytes - booked_bytes or not sizes.total():
+            return None  # most of the files belong to a job that has ended
+        for container, size_bytes in sizes.most_common(1):
+            if container not in self.killed:
+                log.info(
+                    "%s is killed: its %d MiB of files in memory reach into the bookings of others", container, size_bytes >> 20
+                )
+                self.killed.append(container)
+                self._cgroups.kill(groups[container])
+        return hoarder
+
+    def _update_limits(
+        self, bookings: Sequence[Booking], held: Mapping[Account, Holding], *, postponed: Account | None
+    ) -> list[Exception]:
+        """Set the limits that have changed. With cgroup v2, a lower limit for `postponed` would kill all jobs of that user."""
+        memory = memory_limits(bookings, held, self._capacity_bytes)
+        threads = sum(one.threads for one in held.values())
+        wanted = dict.fromkeys(self._limits, self._idle)
+        for account, one in held.items():
+            wanted[account] = Limits(None, memory.get(account), thread_limit(threads - one.threads, self._threads_max))
+        errors: list[Exception] = []
+        for account, limits in wanted.items():
+            if limits != self._limits.get(account) and account != postponed:
+                self._limits[account] = None
+                try:
+                    self._cgroups.limit_account(account, limits)
+                    self._limits[account] = limits
+                except (OSError, CgroupError) as error:  # the other users still get their limits
+                    if getattr(error, "errno", 0) != errno.EBUSY:  # v1 and the user holds more: the scores protect the others
+                        errors.append(error)
+        self._active = held.keys()
+        self._is_contended = threads > self._threads_max // 2 or any(one.memory_bytes for one in bookings)
+        return errors
+
+    def _update_scores(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> None:
+        is_scarce = self._is_scarce(bookings, held)
+        if not (is_scarce or self._has_scores):
+            return
+        own = _by_account(without_borrowed(bookings, self._capacity_bytes))
+        uses = ((Booking("", account, own[account]), one.memory_bytes) for account, one in held.items())
+        wanted = scores(bookings, choose_victim(uses) if is_scarce else None, self._capacity_bytes)
+        self._scores = {container: score for container, score in self._scores.items() if wanted.get(container) == score}
+        for one in bookings:
+            if one.is_started and one.container not in self._scores:
+                pids = self._cgroups.pids(self._cgroups.adopt(one.container, one.account))
+                if _set_score(pids, wanted[one.container]):
+                    self._scores[one.container] = wanted[one.container]
+        self._has_scores = is_scarce or len(self._scores) < len(wanted)
+
+    def _is_scarce(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> bool:
+        """Tell whether jobs hold or have booked half of their limit, or less than a quarter of the machine's memory is available."""
+        if not bookings:
+            return False
+        claimed_bytes = sum(one.memory_bytes for one in bookings) + sum(one.memory_bytes for one in held.values())
+        total_bytes, available_bytes = _machine_memory()
+        is_claimed = claimed_bytes >= self._capacity_bytes // 2
+        return is_claimed or self._cgroups.memory_fraction() >= 0.5 or available_bytes < total_bytes // 4
+
+
 class Protection(JobHook, Component):
-    """Sets the limits of all jobs when xosd starts, and keeps the scores current while jobs run."""
+    """Sets the limits of all jobs when xosd starts, and keeps the users' limits and the scores current while jobs run."""
 
     def __init__(
         self,
@@ -131,27 +308,38 @@ class Protection(JobHook, Component):
     ) -> None:
         """`live` is the node's table of attempts, which its owner keeps current. For `lent_bytes` see `jobs_memory_bytes`."""
         self._capacity_bytes = jobs_memory_bytes(_machine_memory()[0], lent_bytes)
+        self._threads_max = probe_sizes().all_threads_max(cgroups.threads_of_machine())
         self._lends = lends
         self._is_dedicated = is_dedicated
-        self._limits: dict[Account, int] | None = None  # an earlier xosd may have set some
         self._cgroups = cgroups
         self._live = live
         self._wake = asyncio.Event()
-        self._has_failed = False
-        self._limiting = asyncio.Lock()
-        self._has_scores = True  # an earlier xosd may have set some
+        self._enforcer = Enforcer(cgroups, self._capacity_bytes, self._threads_max)
+        self._enforcing = asyncio.Lock()
 
     async def startup(self) -> None:
         try:
             self._cgroups.yield_processors(is_dedicated=self._is_dedicated)
+            self._cgroups.limit_all_threads(self._threads_max)
             self._cgroups.limit_all_memory(self._capacity_bytes)
         except OSError as error:  # cgroup v1 refuses a limit below what running jobs use
             log.warning("the kernel refused the limits for all jobs together: %s", error)
 
     async def before_start(self, running: RunningAttempt) -> None:
         self._wake.set()
-        if self._limits or (running.depth and running.use.memory_bytes):
-            await self._update_limits()
+        if running.use.memory_bytes or not self._enforcer.is_ready_for(Account(running.vo, running.user)):
+            await self._enforce()
+
+    async def prepare(self, start: Start) -> None:
+        if booked_bytes := self._booked_bytes(start.running):
+            score = booked_score(booked_bytes, self._capacity_bytes)
+            start.adapt(lambda sandbox: dataclasses.replace(sandbox, oom_score=score))
+
+    async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
+        container = f"{running.array}.{SANDBOX}" if running.array else running.container
+        if container in self._enforcer.killed and record.get("code") != 0 and not record.get("reason"):
+            return record | {"reason": REASON_NODE_MEMORY}
+        return record
 
     async def recover(self, _known: KnownToJobd, _life: str) -> None:
         self._wake.set()
@@ -161,51 +349,28 @@ class Protection(JobHook, Component):
             await self._wake.wait()
             self._wake.clear()
             await asyncio.sleep(INTERVAL_S)
-            await self._update_limits()
+            await self._enforce()
             if any(one.exit is None for one in self._live.values()):
                 self._wake.set()
-                await self._update_scores()
 
-    async def _update_limits(self) -> None:
-        async with self._limiting:
-            limits = borrowers_limits(self._bookings(("starting", "held", "running", "stopped")), self._capacity_bytes)
-            if limits != self._limits or self._has_failed:
-                self._limits = limits
-                try:
-                    await asyncio.to_thread(self._cgroups.limit_accounts, limits)
-                    self._has_failed = False
-                except OSError as error:  # cgroup v1 refuses a limit below the present use; the scores still protect other users
-                    if not self._has_failed:
-                        log.warning("cannot limit the memory that child jobs have borrowed: %s", error)
-                    self._has_failed = True
+    async def _enforce(self) -> None:
+        async with self._enforcing:
+            await asyncio.to_thread(self._enforcer.enforce, self._bookings())
 
-    async def _update_scores(self) -> None:
-        try:
-            is_scarce = self._is_scarce()
-            if is_scarce or self._has_scores:
-                started = self._bookings(("running", "stopped"))  # CRIU sets the scores of a job that is being restored
-                await asyncio.to_thread(
-                    set_scores, self._cgroups, without_borrowed(started, self._capacity_bytes), is_scarce=is_scarce
-                )
-            self._has_scores = is_scarce
-        except OSError as error:
-            log.warning("cannot set the out-of-memory scores of jobs: %s", error)
+    def _booked_bytes(self, running: RunningAttempt) -> int:
+        return 0 if running.into else min(running.use.memory_bytes or 0, self._capacity_bytes)
 
-    def _is_scarce(self) -> bool:
-        """Tell whether jobs hold half of their limit, or less than a quarter of the machine's memory is available."""
-        total_bytes, available_bytes = _machine_memory()
-        return self._cgroups.memory_fraction() >= 0.5 or available_bytes < total_bytes // 4
-
-    def _bookings(self, states: tuple[str, ...]) -> list[Booking]:
+    def _bookings(self) -> list[Booking]:
         """Tasks count with their array's container."""
         return [
             Booking(
                 one.container,
                 Account(one.vo, one.user),
-                0 if one.into else min(one.use.memory_bytes or 0, self._capacity_bytes),
+                self._booked_bytes(one),
                 one.depth,
                 bool(one.use.memory_bytes) and self._lends(one),
+                one.state in ("running", "stopped"),
             )
             for one in self._live.values()
-            if one.exit is None and one.state in states and not one.array
+            if one.exit is None and one.state in ("starting", "held", "running", "stopped") and not one.array
         ]

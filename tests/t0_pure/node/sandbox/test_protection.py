@@ -3,11 +3,15 @@
 import pytest
 
 from xtreemos.foundation.linux.cgroup_paths import Account
+from xtreemos.foundation.linux.cgroups import Holding
 from xtreemos.node.sandbox.protection import (
     Booking,
     borrowers_limits,
+    choose_hoarder,
     choose_victim,
     jobs_memory_bytes,
+    memory_limits,
+    scores,
     shown_memory_bytes,
     without_borrowed,
 )
@@ -60,3 +64,46 @@ def test_memory_that_is_booked_twice_does_not_make_a_modest_user_the_victim():
 def test_an_owner_lends_less_memory_but_never_the_reserve(lent_mib, shown_mib, jobs_mib):
     sizes = 2048 << 20, lent_mib << 20
     assert (shown_memory_bytes(*sizes), jobs_memory_bytes(*sizes)) == (shown_mib << 20, jobs_mib << 20)
+
+
+def node_of(users):
+    """Return the bookings and holdings of rows of (user, booked, used, shared), in MiB."""
+    bookings = [Booking(user.user, user, booked << 20) for user, booked, _used, _shared in users]
+    return bookings, {user: Holding(used << 20, shared << 20) for user, _booked, used, shared in users}
+
+
+@pytest.mark.parametrize(
+    ("users", "limits"),
+    [
+        ([(ALICE, 0, 900, 0), (BOB, 0, 0, 0)], {}),
+        ([(ALICE, 800, 770, 0), (BOB, 0, 0, 0)], {BOB: 200}),
+        ([(ALICE, 1000, 100, 0), (BOB, 0, 0, 0)], {BOB: 800}),
+        ([(ALICE, 1000, 990, 0), (BOB, 0, 0, 0)], {BOB: 64}),
+        ([(ALICE, 600, 600, 0), (BOB, 0, 350, 0), (OTHER_ALICE, 0, 20, 0)], {BOB: 380, OTHER_ALICE: 200}),
+        ([(ALICE, 600, 600, 0), (BOB, 300, 0, 0)], {ALICE: 900, BOB: 400}),
+    ],
+)
+def test_a_user_may_use_all_but_the_used_bookings_of_others_and_their_headroom(users, limits):
+    assert memory_limits(*node_of(users), 1000 << 20) == {user: size << 20 for user, size in limits.items()}
+
+
+@pytest.mark.parametrize(
+    ("users", "hoarder"),
+    [
+        ([(ALICE, 800, 0, 0), (BOB, 0, 700, 200)], None),
+        ([(ALICE, 800, 0, 0), (BOB, 0, 201, 201)], BOB),
+        ([(ALICE, 800, 0, 0), (BOB, 0, 90, 90), (OTHER_ALICE, 0, 120, 120)], OTHER_ALICE),
+        ([(ALICE, 800, 800, 800), (BOB, 0, 100, 100)], None),
+        ([(ALICE, 1000, 0, 0), (BOB, 0, 10, 10)], None),
+        ([(ALICE, 0, 0, 0), (BOB, 0, 999, 999)], None),
+    ],
+)
+def test_files_in_memory_must_fit_into_the_memory_that_nobody_has_booked(users, hoarder):
+    assert choose_hoarder(*node_of(users), 1000 << 20) == hoarder
+
+
+@pytest.mark.parametrize("booked", [1, 100, 300, 500, 833, 1000])
+def test_the_smallest_process_without_a_booking_is_killed_before_a_booked_one_of_any_size(booked):
+    bookings = [Booking("booked", BOB, booked), Booking("greedy", BOB, 0), Booking("modest", ALICE, 0)]
+    found = scores(bookings, BOB, 1000)
+    assert 300 <= found["booked"] + booked <= found["modest"] <= found["greedy"] == 1000
