@@ -28,6 +28,14 @@ _JOBS = {
         "quarter of the kernel's limit. N is `--cpus`, or else the node's cores. The tasks of an array that share a sandbox share "
         "the limit. A job that has reached the limit gets a notice at its end."
     ),
+    "threads of a member's jobs on a node": (
+        "All jobs together get three quarters of the kernel's limit. One member gets nine tenths of what the other members leave."
+    ),
+    "memory without a booking": (
+        "Up to a tenth of the node's memory stays free for the growth of other members' booked jobs. `/dev/shm` and other shared "
+        "memory must fit into the memory that nobody has booked, or the node kills the job. Each member gets at least "
+        "{node.sandbox.protection.UNBOOKED_BYTES_MIN}."
+    ),
     "`/dev/shm` of a job": (
         "its `--memory`, or else half of the machine's memory; at least {foundation.jobd.sandbox.TMP_BYTES}. "
         "The content counts as the job's memory."
@@ -60,6 +68,11 @@ _HISTORY = {
         "{node.jobs.folders.KEEP_S} while the older output fits into 1 GiB and a tenth of the disk. A node keeps the output of its "
         "latest {node.jobs.folders.KEEP_MAX} jobs, or of up to {node.jobs.folders.UNSAVED_MAX} whose home has not taken a copy, "
         "and of fewer on a disk below 3 GiB."
+    ),
+    "output of all detached jobs on a node": (
+        "Running jobs get a quarter of the free space, and one member nine tenths of what the others leave of that. Beyond that share "
+        "and {foundation.jobd.spool.ASSURED_BYTES}, a stream is cut and its job fails; if the job is killed, only the copy in the "
+        "home stays. Ended jobs get another quarter, beyond which the member with the most output loses the largest."
     ),
     "saved output in a home": (
         "The default is 30 days and 1 GiB, where each file counts as at least {node.output.retention.FILE_BYTES_MIN}. One stream "

@@ -47,6 +47,7 @@ from xtreemos.foundation.jobd.model import (
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.sampler import Sampler
 from xtreemos.foundation.jobd.spare import Spare
+from xtreemos.foundation.jobd.spool import Spools, free_bytes_of
 from xtreemos.foundation.jobd.store import FormerJob, end_groups, recover, remove_spares
 from xtreemos.foundation.jobd.task import Task, Tasks
 from xtreemos.foundation.linux.cgroups import Cgroups
@@ -99,6 +100,7 @@ class Jobd:
         self._jobs: dict[str, Job | Task | FormerJob] = {}
         self._sampler = Sampler(self._loop)
         self._carrier = Carrier(self._loop, runtime.init.with_name("node-carrier"))
+        self._spools = Spools(self._loop, partial(free_bytes_of, jobs_dir))
         self._links: dict[int, Link] = {}
         self._spares: dict[str, Spare] = {}
         self._jobs_dir = jobs_dir
@@ -190,7 +192,7 @@ class Jobd:
         except XosError:
             discard(fds)
             raise
-        job = Job(self._loop, self._runtime, self._cgroups, self._carrier, request, self._announce)
+        job = Job(self._loop, self._runtime, self._cgroups, self._carrier, self._spools, request, self._announce)
         self._jobs[request.job] = job
 
         def done(error: XosError | None) -> None:

@@ -92,7 +92,7 @@ from xtreemos.foundation.jobd.model import (
 from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
 from xtreemos.foundation.jobd.reasons import REASON_SLOW_START
 from xtreemos.foundation.jobd.spare import Spare
-from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, SpoolStream, send_spooled
+from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, Spools, SpoolStream, send_spooled
 from xtreemos.foundation.jobd.task import Tasks
 from xtreemos.foundation.linux.cgroups import Cgroups, Group
 from xtreemos.foundation.linux.proctree import pid_inside, pids_below
@@ -150,7 +150,14 @@ class Job:
     """A job from its `start` to `forget`. `announce(job)` is called at every change of state."""
 
     def __init__(
-        self, loop: Loop, runtime: Runtime, cgroups: Cgroups, carrier: Carrier, request: StartRequest, announce: Callable[[Job], None]
+        self,
+        loop: Loop,
+        runtime: Runtime,
+        cgroups: Cgroups,
+        carrier: Carrier,
+        spools: Spools,
+        request: StartRequest,
+        announce: Callable[[Job], None],
     ) -> None:
         self.request = request
         self.folder = job_folder(request)
@@ -161,6 +168,7 @@ class Job:
         self._runtime = runtime
         self._cgroups = cgroups
         self._carrier = carrier
+        self._member = spools.of(request.account)
         self._announce = announce
         self._group: Group | None = None
         self._fifo = -1
@@ -192,7 +200,7 @@ class Job:
             if self.request.stdio is Stdio.PTY:
                 console = Console(self._runtime.state_dir.parent / f"console-{os.getpid()}-{id(self):x}")
             if self.request.stdio is Stdio.TASKS:
-                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids, self._cgroups, self.group)
+                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids, self._cgroups, self.group, self._member)
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
@@ -351,8 +359,8 @@ class Job:
         if self.request.stdio is Stdio.SPOOL:
             os.close(fds.pop(STDIN))
             for number, fd in fds.items():
-                stream = SpoolStream(Path(self.request.spool_dir or "", SPOOL_NAMES[number]), self.request.spool_bytes_max)
-                self._spools[number] = Reader(self._loop, fd, stream, self._on_streams)
+                stream = SpoolStream(Path(self.request.spool_dir or "", SPOOL_NAMES[number]), self.request.spool_bytes_max, self._member)
+                self._spools[number] = Reader(fd, stream, self._on_streams)
         elif fds:
             is_anew = self.request.seen is not None and self.request.seen.anew
             saved = msgspec.structs.replace(self._saved, outputs={}) if is_anew else self._saved

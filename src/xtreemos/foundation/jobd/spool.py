@@ -2,12 +2,20 @@
 
 jobd writes the file itself: the job holds a pipe, so no descriptor of the container points outside of it (CRIU), and the cap
 holds for whatever the job does. Behind the cap output is dropped, after one line that says so; the job is never blocked by it.
+
+The files lie on the disk of the node's daemons. All that jobd has open may together take a quarter of the space that would be free
+without them, and each member has a share of that. A stream that exceeds the share ends as it would on a full disk. Xosd bounds the
+output of ended jobs (`node/jobs/folders.py`).
+
+Members are served in turn, however many streams each has: the loop watches one epoll set for each member.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+import select
+import traceback
+from collections.abc import Callable, Hashable, Mapping
 from pathlib import Path
 
 from xtreemos.foundation.ipc.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame, Kind
@@ -15,14 +23,94 @@ from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import STDERR, STDOUT, OffsetGone
 from xtreemos.foundation.jobd.reasons import REASON_OUTPUT
+from xtreemos.foundation.util.shares import share_of
 
 SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
+FREE_PART = 4
+ASSURED_BYTES = 64 << 10
+"""Each stream may take so much beyond the share, so that a member's flood does not silence that member's other jobs."""
+OVER_SHARE = "your jobs' output has filled your share of the node's disk"
+STREAMS_PER_TURN = 4
+TRICKLE_BYTES = 4096
+TRICKLE_PAUSE_S = 0.002
+"""After a turn with less than TRICKLE_BYTES, a member's lines gather in their pipes. Else jobd would wake for each line."""
+
+
+class Spools:
+    """The open output files of all members. `free_bytes` returns the free space of their disk."""
+
+    def __init__(self, loop: Loop, free_bytes: Callable[[], int]) -> None:
+        self.loop = loop
+        self._free_bytes = free_bytes
+        self._members: dict[Hashable, MemberSpools] = {}
+
+    def of(self, member: Hashable) -> MemberSpools:
+        """Return the part of one member. It lasts as long as jobd."""
+        if member not in self._members:
+            self._members[member] = MemberSpools(self)
+        return self._members[member]
+
+    def room_bytes(self, own_bytes: int) -> int:
+        """Return how much more a member may write whose files have `own_bytes`."""
+        total_bytes = sum(one.held_bytes for one in self._members.values())
+        bound_bytes = (self._free_bytes() + total_bytes) // FREE_PART
+        return max(0, share_of(bound_bytes - (total_bytes - own_bytes)) - own_bytes)
+
+
+def free_bytes_of(folder: Path) -> int:
+    """Return the free space of a folder's disk. A file system that states no size counts as very large."""
+    disk = os.statvfs(folder)
+    return disk.f_bavail * disk.f_frsize if disk.f_blocks else 1 << 62
+
+
+class MemberSpools:
+    """One member's output: its size, and the pipes that share that member's turn."""
+
+    def __init__(self, spools: Spools) -> None:
+        self.held_bytes = 0
+        self._spools = spools
+        self._loop = spools.loop
+        self._epoll = select.epoll()
+        self._readers: dict[int, Callable[[], int]] = {}
+        self._loop.register(self._epoll.fileno(), READ, self._take_turn)
+
+    def room_bytes(self) -> int:
+        """Return how much more the member may write."""
+        return self._spools.room_bytes(self.held_bytes)
+
+    def count(self, added_bytes: int) -> None:
+        """Note that the open files have grown or, with a negative number, that one was closed."""
+        self.held_bytes += added_bytes
+
+    def watch(self, fd: int, read: Callable[[], int]) -> None:
+        """Call `read`, which returns a number of bytes, in the member's turns while `fd` is readable."""
+        self._epoll.register(fd, READ)
+        self._readers[fd] = read
+
+    def unwatch(self, fd: int) -> None:
+        """Stop that; do this before closing the descriptor."""
+        if self._readers.pop(fd, None) is not None:
+            self._epoll.unregister(fd)
+
+    def _take_turn(self, _events: int) -> None:
+        """The kernel rotates the ready streams of a set."""
+        read_bytes = 0
+        for fd, read in [(fd, self._readers[fd]) for fd, _ in self._epoll.poll(0, STREAMS_PER_TURN)]:
+            if self._readers.get(fd) is read:
+                try:
+                    read_bytes += read()
+                except Exception:  # noqa: BLE001  # as in the loop, which would drop all streams of the member instead
+                    traceback.print_exc()
+                    self.unwatch(fd)
+        if 0 < read_bytes < TRICKLE_BYTES:
+            self._loop.modify(self._epoll.fileno(), 0)
+            self._loop.call_later(TRICKLE_PAUSE_S, lambda: self._loop.modify(self._epoll.fileno(), READ))
 
 
 class SpoolStream:
     """One output stream in `path`, at most `bytes_max` of the job's bytes. Opened again, it goes on at the file's end."""
 
-    def __init__(self, path: Path | str, bytes_max: int) -> None:
+    def __init__(self, path: Path | str, bytes_max: int, member: MemberSpools) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         self.end = os.fstat(self._fd).st_size
         self.base = 0
@@ -32,6 +120,8 @@ class SpoolStream:
         self.failure: str | None = None
         self._bytes_max = bytes_max
         self._full = self.end > bytes_max
+        self.member = member
+        member.count(self.end)
 
     @property
     def drained(self) -> bool:
@@ -39,17 +129,22 @@ class SpoolStream:
         return self.closed and self.base == self.end
 
     def put(self, data: bytes) -> None:
-        """Append what the cap leaves room for."""
+        """Append what the cap and the member's share leave room for."""
         if self._full:
             return
         kept = data[: self._bytes_max - self.end]
-        if len(kept) < len(data):
+        if self.end + len(kept) > ASSURED_BYTES and len(kept) > (room_bytes := self.member.room_bytes()):
+            self._full = True
+            self.failure = f"{REASON_OUTPUT}: {OVER_SHARE}"
+            kept = kept[: max(room_bytes, ASSURED_BYTES - self.end)] + f"\nxos: {OVER_SHARE}; the rest is dropped\n".encode()
+        elif len(kept) < len(data):
             self._full = True
             kept += f"\nxos: the limit of {self._bytes_max} bytes of output is reached; the rest is dropped\n".encode()
         try:
             while kept:
                 count = os.write(self._fd, kept)
                 self.end += count
+                self.member.count(count)
                 kept = kept[count:]
         except OSError as error:
             self._full = True
@@ -99,33 +194,33 @@ class SpoolStream:
         return None
 
     def release(self) -> None:
-        """Close the file."""
+        """Close the file, which then no longer counts against the member's share."""
+        self.member.count(-self.end)
         os.close(self._fd)
 
 
 class Reader:
     """Reads a job's output into its file. It takes the descriptor over; `moved()` is called when something has changed."""
 
-    def __init__(self, loop: Loop, fd: int, stream: SpoolStream, moved: Callable[[], None]) -> None:
-        self._loop = loop
+    def __init__(self, fd: int, stream: SpoolStream, moved: Callable[[], None]) -> None:
         self._fd = fd
         self._moved = moved
         self.stream = stream
         os.set_blocking(fd, False)
-        loop.register(fd, READ, lambda _events: self._read())
+        stream.member.watch(fd, self._read)
 
-    def _read(self) -> bool:
-        """Move one piece; tell whether there was one."""
+    def _read(self) -> int:
+        """Move one piece, and return its size."""
         try:
             data = os.read(self._fd, CHUNK_BYTES)
         except BlockingIOError:
-            return False
+            return 0
         if data:
             self.stream.put(data)
             self._moved()
         else:
             self.end()
-        return bool(data)
+        return len(data)
 
     def take_all(self) -> None:
         """The job stands still: take what it has written."""
@@ -145,7 +240,7 @@ class Reader:
     def end(self) -> None:
         """Close the stream and the descriptor."""
         if self._fd >= 0:
-            self._loop.unregister(self._fd)
+            self.stream.member.unwatch(self._fd)
             os.close(self._fd)
             self._fd = -1
             self.stream.close()

@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import select
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +82,16 @@ def _note(path: Path, line: dict[str, Any]) -> None:
         os.close(fd)
 
 
+@contextlib.contextmanager
+def _unless_full() -> Iterator[None]:
+    """Do without the record of a lost job on a full disk. The next jobd would find the job lost again."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+
+
 def recover(jobs_dir: Path, runtime: Runtime) -> dict[str, FormerJob]:
     """Write the exit records of an earlier jobd's jobs, whose processes have been killed, and return the jobs by name."""
     found: dict[str, FormerJob] = {}
@@ -92,13 +104,15 @@ def recover(jobs_dir: Path, runtime: Runtime) -> dict[str, FormerJob]:
         record = read_record(marker.parent)
         if record is None:
             record = _lost(marker.stat().st_mtime).to_wire()
-            persist(marker.parent, "exit.json", record)
+            with _unless_full():
+                persist(marker.parent, "exit.json", record)
         found[job] = FormerJob(marker.parent, job, known.get("meta"), record)
         for task in read_journal(marker.parent / JOURNAL):
             ended = task.record
             if ended is None:
                 ended = _lost(task.started_at).to_wire()
-                _note(marker.parent / JOURNAL, {"job": task.job, "exit": ended})
+                with _unless_full():
+                    _note(marker.parent / JOURNAL, {"job": task.job, "exit": ended})
             found[task.job] = FormerTask(marker.parent, task.job, task.meta, ended)
     runtime.bury_all()
     return found

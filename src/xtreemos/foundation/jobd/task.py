@@ -51,7 +51,7 @@ from xtreemos.foundation.jobd.model import (
     parse_init_line,
 )
 from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
-from xtreemos.foundation.jobd.spool import Reader, SpoolStream
+from xtreemos.foundation.jobd.spool import MemberSpools, Reader, SpoolStream
 from xtreemos.foundation.linux.cgroups import Cgroups, Group, resident_bytes
 from xtreemos.foundation.linux.proctree import pids_below
 
@@ -148,10 +148,20 @@ def read_journal(path: Path) -> Iterator[Noted]:
 class Tasks:
     """The tasks of one container, and the socket to its init. `add` and `signal` send orders; init's words go to the tasks."""
 
-    def __init__(self, loop: Loop, folder: Path, name: str, pids: Callable[[], list[int]], cgroups: Cgroups, group: Group) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        folder: Path,
+        name: str,
+        pids: Callable[[], list[int]],
+        cgroups: Cgroups,
+        group: Group,
+        member: MemberSpools,
+    ) -> None:
         """Make the socket; its end `inner` is for the container's init, and the caller's to close. `pids`: all processes of the container, which are in `group`. Raises OSError."""
         self.name = name
         self.loop = loop
+        self.member = member
         self.pids = pids
         self.held_bytes = partial(cgroups.held_bytes, group)
         self.oom_kills = partial(cgroups.oom_kills, group)
@@ -290,9 +300,9 @@ class Task:
 
     def _open_output(self, name: str) -> int:
         """Open one output file and the pipe into it; return the task's end."""
-        stream = SpoolStream(f"{self.request.spool_dir}/{name}", self.request.spool_bytes_max)
+        stream = SpoolStream(f"{self.request.spool_dir}/{name}", self.request.spool_bytes_max, self._tasks.member)
         outer, inner = os.pipe2(os.O_CLOEXEC)
-        self._readers.append(Reader(self._tasks.loop, outer, stream, lambda: None))
+        self._readers.append(Reader(outer, stream, lambda: None))
         return inner
 
     def _order(self) -> bytes:

@@ -279,7 +279,8 @@ class NodeStore:
                 yield
             except BaseException:
                 self._depth -= 1
-                self._db.execute(undo)
+                if self._db.in_transaction:  # on a full disk SQLite has rolled back, and `undo` would hide that error
+                    self._db.execute(undo)
                 raise
             self._depth -= 1
             self._db.execute(end)
@@ -550,6 +551,12 @@ class NodeStore:
     def _select(self, where: str, values: tuple[Any, ...]) -> list[Attempt]:
         with self._lock:
             return [_attempt(row) for row in self._db.execute(f"SELECT {_COLUMNS} FROM attempt WHERE {where}", values)]  # noqa: S608  # our own text
+
+    def owners(self) -> dict[str, tuple[str, str]]:
+        """Return the VO and the user of each JOB.ATTEMPT."""
+        with self._lock:
+            rows = self._db.execute("SELECT job, attempt, vo, user FROM attempt")
+            return {f"{job}.{attempt}": (vo, user) for job, attempt, vo, user in rows}
 
     def keys_of(self, vo: str) -> list[tuple[str, int]]:
         """Return (job, attempt) of all rows of a VO."""

@@ -2,17 +2,29 @@
 
 A foreground job's folder goes as soon as its agent has everything; a detached job's output stays for `xos logs`, KEEP_S long and
 for the KEEP_MAX latest, or UNSAVED_MAX if it has no copy yet. Output that is older than SURE_S stays only within OLD_BYTES_MAX. What a crash left behind goes after STRAY_S. A folder that jobd or xosd still knows is never touched.
+
+Output of any age may take a quarter of the space that would be free without it. Beyond that, the member with the most loses the
+largest output first. Jobd bounds the output of running jobs (`foundation/jobd/spool.py`).
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import logging
 import math
 import os
 import shutil
-from collections.abc import Container, Iterable
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+
+from xtreemos.foundation.jobd.spool import ASSURED_BYTES, FREE_PART, SPOOL_NAMES, free_bytes_of
+from xtreemos.foundation.util.async_tasks import Tasks, wait_and_clear
+
+log = logging.getLogger(__name__)
 
 KEEP_S = 7 * 24 * 3600.0
 SURE_S = 24 * 3600.0
@@ -23,6 +35,12 @@ DISK_PART = 10
 """On a small disk, OLD_BYTES_MAX and UNSAVED_MAX shrink to this fraction of its size."""
 FOLDER_BYTES = 16 << 10  # the blocks of a folder with one line of output
 STRAY_S = 600.0
+SAVE_S = 60.0
+"""For so long, output that waits for its copy in the home is not deleted to free space."""
+SWEEP_S = 120.0
+UNSWEPT_PART = 32
+"""A sweep comes early when jobs have ended with this fraction of the free space as their output."""
+LOOK_S = 0.5
 MARKER = "jobd.json"  # there as long as jobd knows the job
 UNSAVED = "unsaved"  # there until the output has a copy in its user's home
 
@@ -60,6 +78,41 @@ def superfluous(
     return gone
 
 
+def beyond_bound(
+    folders: Iterable[Folder], now_at: float, free_bytes: int, owners: Callable[[], Mapping[str, Hashable]]
+) -> list[str]:
+    """Return the keys of the output that must go for its size. `owners` returns the member of each key, and is called only then."""
+    counted = sorted((one for one in folders if not one.is_unsaved or now_at - one.at > SAVE_S), key=lambda one: one.size_bytes)
+    total_bytes = sum(one.size_bytes for one in counted)
+    excess_bytes = total_bytes - (free_bytes + total_bytes) // FREE_PART
+    if excess_bytes <= 0:
+        return []
+    owner_of = owners()
+    held: Counter[Hashable] = Counter()
+    owned: dict[Hashable, list[Folder]] = {}
+    for one in counted:
+        held[owner_of.get(one.key)] += one.size_bytes
+        owned.setdefault(owner_of.get(one.key), []).append(one)
+    gone = []
+    while excess_bytes > 0:
+        ((member, _held_bytes),) = held.most_common(1)
+        largest = owned[member].pop()
+        if largest.size_bytes <= ASSURED_BYTES:  # something else has filled the disk
+            break
+        gone.append(largest.key)
+        held[member] -= largest.size_bytes
+        excess_bytes -= largest.size_bytes
+    return gone
+
+
+def output_bytes(jobs: Path, key: str) -> int:
+    """Return the size of the output of an attempt; 0 if its program never ran."""
+    try:
+        return sum([os.stat(f"{jobs}/{key}/spool/{name}").st_size for name in SPOOL_NAMES.values()])
+    except FileNotFoundError:
+        return 0
+
+
 def scan(jobs: Path, known: Container[str]) -> list[Folder]:
     """Return the folders that neither jobd nor the caller (`known` keys) knows. Blocks: for a thread."""
     found = []
@@ -88,3 +141,48 @@ def remove(jobs: Path, keys: Iterable[str]) -> None:
     """Delete folders; one that is gone is fine. Blocks: for a thread."""
     for key in keys:
         shutil.rmtree(jobs / key, ignore_errors=True)  # what stays for a full or broken disk goes at the next sweep
+
+
+class Sweeper:
+    """Deletes the folders of ended jobs. `live` has the keys of the others; for `owners` see `beyond_bound`."""
+
+    def __init__(self, jobs: Path, live: Collection[str], owners: Callable[[], Mapping[str, Hashable]], tasks: Tasks) -> None:
+        self._jobs = jobs
+        self._live = live
+        self._owners = owners
+        self._tasks = tasks
+        self._is_due = asyncio.Event()
+        self._unswept_bytes = self._unswept_bytes_max = 0
+
+    def keep(self, key: str, *, is_unwanted: bool) -> None:
+        """Take over the output of an ended attempt. If it `is_unwanted`, it stays only until the home has its copy."""
+        if is_unwanted:
+            self._tasks.start(self._remove_when_saved(key), f"free the output of {key}")
+        self._unswept_bytes += output_bytes(self._jobs, key)
+        if self._unswept_bytes > self._unswept_bytes_max:
+            self._is_due.set()
+
+    async def _remove_when_saved(self, key: str) -> None:
+        end_s = time.monotonic() + SAVE_S
+        while (self._jobs / key / UNSAVED).exists() and time.monotonic() < end_s:
+            await asyncio.sleep(LOOK_S)
+        await asyncio.to_thread(remove, self._jobs, [key])
+
+    async def run(self) -> None:
+        """Sweep for ever."""
+        while True:
+            self._unswept_bytes, self._unswept_bytes_max = 0, free_bytes_of(self._jobs) // UNSWEPT_PART
+            gone = [key for key in await asyncio.to_thread(self._superfluous, set(self._live)) if key not in self._live]
+            if gone:
+                log.info("%d folders of ended jobs are deleted", len(gone))
+                await asyncio.to_thread(remove, self._jobs, gone)
+            await asyncio.sleep(LOOK_S)
+            await wait_and_clear(self._is_due, SWEEP_S)
+
+    def _superfluous(self, live: set[str]) -> set[str]:
+        """Return the keys of the folders that are too old, too many or too large. Blocks: for a thread."""
+        folders, now_at = scan(self._jobs, live), time.time()
+        disk_bytes = shutil.disk_usage(self._jobs).total or math.inf  # some file systems state no size
+        old = set(superfluous(folders, now_at, disk_bytes=disk_bytes))
+        free_bytes = free_bytes_of(self._jobs) + sum(one.size_bytes for one in folders if one.key in old)
+        return old.union(beyond_bound([one for one in folders if one.key not in old], now_at, free_bytes, self._owners))

@@ -12,7 +12,6 @@ import dataclasses
 import functools
 import logging
 import math
-import shutil
 import signal
 import time
 from collections import deque
@@ -70,7 +69,6 @@ SPOOL_BYTES_MAX = 1 << 30
 JOBD_AGAIN_S = 0.2
 SLOTS_PER_CPU = 16
 VOID_MAX = 10_000
-SWEEP_S = 120.0
 ANSWER_FIRST_S = 0.001  # the hooks of a plain end leave the processor to the caller's answer
 RETIRE_S = DEFER_S + 0.02
 Request = Literal["run", "restore"]
@@ -395,6 +393,8 @@ class LocalJobs:
             keeps_output = running.detached and running.is_attempt
             if not (keeps_output or (running.spare and jobs_folders.remove_if_bare(self.paths.jobs, running.key))):
                 await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
+            if keeps_output:
+                self._sweeper.keep(running.key, is_unwanted=_was_killed_with_cut_output(running.exit or {}))
             running.gone.set()
 
     async def _forget_all(self) -> None:
@@ -406,17 +406,14 @@ class LocalJobs:
             except (RemoteError, Unreachable) as error:  # the next jobd lists what it still knows
                 log.info("jobd was not told to forget %d jobs: %s", len(keys), error)
 
+    @functools.cached_property
+    def _sweeper(self) -> jobs_folders.Sweeper:
+        return jobs_folders.Sweeper(self.paths.jobs, self.live, self.store.owners, self._beside)
+
     async def sweep(self) -> None:
         """Delete what ended jobs left on the disk when its time is over, for ever."""
         await self.wait_life()
-        while True:
-            folders = await asyncio.to_thread(jobs_folders.scan, self.paths.jobs, set(self.live))
-            disk_bytes = shutil.disk_usage(self.paths.jobs).total or math.inf  # some file systems state no size
-            gone = [key for key in jobs_folders.superfluous(folders, time.time(), disk_bytes=disk_bytes) if key not in self.live]
-            if gone:
-                log.info("%d folders of ended jobs are deleted", len(gone))
-                await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, gone)
-            await asyncio.sleep(SWEEP_S)
+        await self._sweeper.run()
 
     # -- admission -------------------------------------------------------------------------------------------------------
 
@@ -1049,6 +1046,10 @@ class LocalJobs:
 def _has_plain_end(running: RunningAttempt) -> bool:
     """Tell whether a foreground attempt has ended in a spare sandbox, with no lease to settle and no further attempt to follow."""
     return bool(running.spare) and not (running.leased or running.has_moved) and running.lease.ends_s == math.inf
+
+
+def _was_killed_with_cut_output(record: Mapping[str, Any]) -> bool:
+    return record.get("signal") in SENT and str(record.get("reason")).startswith(REASON_OUTPUT)
 
 
 def _may_leave_data(running: RunningAttempt, record: dict[str, Any]) -> bool:

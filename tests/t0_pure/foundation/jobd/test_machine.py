@@ -1,5 +1,7 @@
 """jobd's decisions: offsets of streams, states of a job, what init's words mean."""
 
+from unittest.mock import Mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +14,7 @@ from xtreemos.foundation.jobd.spool import SpoolStream
 
 
 def test_a_spool_file_refuses_offsets_that_it_never_had(tmp_path):
-    stream = SpoolStream(tmp_path / "s", 1000)
+    stream = SpoolStream(tmp_path / "s", 1000, Mock())
     stream.put(b"abc")
     with pytest.raises(model.OffsetGone):
         stream.seek(4)
@@ -21,7 +23,7 @@ def test_a_spool_file_refuses_offsets_that_it_never_had(tmp_path):
 
 
 def test_a_spool_file_keeps_what_fits_and_says_so(tmp_path):
-    stream = SpoolStream(tmp_path / "stdout", 10)
+    stream = SpoolStream(tmp_path / "stdout", 10, Mock())
     for _ in range(5):
         stream.put(b"abcd")
     stream.close()

@@ -22,7 +22,7 @@ def starting(tmp_path):
         inits.append(init := subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         init.stdout.readline()
         request = StartRequest.from_params({"job": "j.1", "bundle": str(tmp_path / "bundle"), "stdio": "pipes"})
-        job = Job(MagicMock(), MagicMock(), MagicMock(), MagicMock(), request, MagicMock())
+        job = Job(MagicMock(), MagicMock(), MagicMock(), MagicMock(), MagicMock(), request, MagicMock())
         job.pid, job._when_started = init.pid, MagicMock()
         return job, init
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from xtreemos.node.jobs.folders import KEEP_S, STRAY_S, Folder, remove, scan, superfluous
+from xtreemos.node.jobs.folders import KEEP_S, STRAY_S, Folder, beyond_bound, remove, scan, superfluous
 
 
 def test_output_of_detached_jobs_stays_a_day_and_only_the_latest():
@@ -32,3 +32,18 @@ def test_output_without_a_copy_does_not_fill_a_small_disk():
     folders = [Folder(f"j{number}.1", -number, spooled=True, is_unsaved=True) for number in range(4000)]
     assert superfluous(folders, 0.0, disk_bytes=10 << 30) == []
     assert superfluous(folders, 0.0, disk_bytes=500 << 20) == [one.key for one in folders[3200:]]
+
+
+def test_beyond_a_quarter_of_the_space_the_member_with_the_most_output_loses_the_largest():
+    sizes = {"alice.1": 30, "bob.1": 20, "bob.2": 25, "bob.3": 20, "carol.1": 1}
+    ended = [Folder(key, 0.0, True, size << 20) for key, size in sizes.items()]
+    owners = {key: key.partition(".")[0] for key in sizes}
+    assert beyond_bound(ended, 1.0, 300 << 20, lambda: owners) == []
+    assert beyond_bound(ended, 1.0, 200 << 20, lambda: owners) == ["bob.2"]
+    assert beyond_bound(ended, 1.0, 120 << 20, lambda: owners) == ["bob.2", "bob.3"]
+
+
+def test_a_full_disk_costs_no_small_output_and_none_that_is_being_saved():
+    ended = [Folder("small.1", 0.0, True, 1000), Folder("fresh.1", 0.0, True, 1 << 30, is_unsaved=True)]
+    assert beyond_bound(ended, 1.0, 0, dict) == []
+    assert beyond_bound(ended, 100.0, 0, dict) == ["fresh.1"]
