@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import functools
 import logging
 import os
@@ -40,7 +39,7 @@ from xtreemos.foundation.ipc.listener import accept_each
 from xtreemos.foundation.ipc.peer_credentials import peer_ids
 from xtreemos.foundation.ipc.socketpaths import address_of, bind_path
 from xtreemos.foundation.ipc.untrusted_sockets import GuestSocket, discard
-from xtreemos.foundation.util.atomic_files import unlink_own
+from xtreemos.foundation.util.atomic_files import lacks_space, unlink_own
 
 log = logging.getLogger(__name__)
 
@@ -121,11 +120,6 @@ class TooManyConnections(XosError):
 
     fault = "caller"
     code = "too-many-connections"
-
-
-def _is_disk_full(error: Exception) -> bool:
-    """Tell whether a file or an SQLite database could not grow: no bug, and for an operator to mend."""
-    return getattr(error, "errno", 0) in {errno.ENOSPC, errno.EDQUOT} or getattr(error, "sqlite_errorname", "") == "SQLITE_FULL"
 
 
 class Call:
@@ -582,7 +576,7 @@ class Peer:
 
     def _refuse(self, call: ServerCall, error: Exception) -> None:
         """Answer an error. A bug in one handler must not end the connection of all others."""
-        if not isinstance(error, XosError) and _is_disk_full(error):
+        if not isinstance(error, XosError) and lacks_space(error):
             log.warning("%s: %s failed: %s", self.label, call.method, error)
             error = TryLater(f"a disk of the machine that was asked for {call.method} is full", "try again when there is room")
         elif not isinstance(error, XosError):

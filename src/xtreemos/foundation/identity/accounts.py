@@ -182,7 +182,7 @@ class Accounts:
                 self._db.execute(insert, (numbers[-1], name, vo))
             self._db.execute("COMMIT")
         except BaseException:
-            self._db.execute("ROLLBACK")
+            self._db.rollback()  # on a full disk SQLite has done so itself, and the statement would hide that error
             raise
         _write_spare(self._path, _rows_of(self._db))
         return numbers

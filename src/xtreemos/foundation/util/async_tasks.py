@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.util.atomic_files import lacks_space
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,24 @@ async def despite_outages(step: Callable[[], Awaitable[T]], name: str) -> T:
             if error.message != said:
                 log.info("%s: %s; trying again", name, error)
             said = error.message
+        await asyncio.sleep(OUTAGE_AGAIN_S)
+
+
+async def despite_full_disk(step: Callable[[], Awaitable[T]], name: str) -> T:
+    """Return the result of a daemon's step that is safe to repeat. It is repeated for as long as it fails for a full disk.
+
+    A restart of the daemon would free no space, and would interrupt all that needs none.
+    """
+    is_logged = False
+    while True:
+        try:
+            return await step()
+        except Exception as error:
+            if not (lacks_space(error) or lacks_space(error.__cause__ or error)):
+                raise
+            if not is_logged:
+                log.warning("%s waits, because the disk is full", name)
+            is_logged = True
         await asyncio.sleep(OUTAGE_AGAIN_S)
 
 

@@ -32,6 +32,11 @@ class DiskFull(TryLater):
     code = "disk-full"
 
 
+def lacks_space(error: BaseException) -> bool:
+    """Tell whether a file or an SQLite database could not grow: no bug, and for an operator to mend."""
+    return getattr(error, "errno", 0) in {errno.ENOSPC, errno.EDQUOT} or getattr(error, "sqlite_errorname", "") == "SQLITE_FULL"
+
+
 def as_disk_full(error: OSError) -> DiskFull | None:
     """Return what a user is told if a disk, or somebody's part of it, is full; None if the error is another one."""
     if error.errno not in (errno.ENOSPC, errno.EDQUOT):

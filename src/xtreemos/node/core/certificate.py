@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.supervisor import supervise
@@ -75,5 +76,5 @@ def reload_server(paths: NodePaths) -> None:
 async def renew_for_ever(paths: NodePaths, config: NodeConfig) -> None:
     """Look every hour: sleeps stand still while the machine does, so no long one is right."""
     while True:
-        renew_server_certificate(paths, config)
+        await despite_full_disk(lambda: asyncio.to_thread(renew_server_certificate, paths, config), "the server's certificate")
         await asyncio.sleep(LOOK_S)

@@ -8,6 +8,7 @@ from typing import Any
 
 from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.core import growing
@@ -31,7 +32,9 @@ class Quorum(Component):
     async def finish_startup(self) -> None:
         node = self._node
         if self.grows:  # programs and their agents go on meanwhile
-            node.take_config(await growing.grow(node.paths, node.config, node.vos))
+            node.take_config(
+                await despite_full_disk(lambda: growing.grow(node.paths, node.config, node.vos), "the growth of the fabric")
+            )
             self.grows = False
             for runtime in node.vos.values():
                 self.look(runtime)
@@ -44,7 +47,8 @@ class Quorum(Component):
             self._node.spawn(self._prepare(runtime), "prepare to grow")
 
     async def _prepare(self, runtime: VoRuntime) -> None:
-        growing.note(self._node.paths, await growing.wait_candidates(self._node.config, runtime))
+        plan = await growing.wait_candidates(self._node.config, runtime)
+        await despite_full_disk(lambda: asyncio.to_thread(growing.note, self._node.paths, plan), "the growth of the fabric")
         log.info("three core nodes are there: the fabric grows")
         self._node.start_anew()  # carried out by the next start, before the VO's services write anything
 

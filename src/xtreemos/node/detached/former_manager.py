@@ -15,7 +15,7 @@ from typing import Final
 from xtreemos.errors import TryLater
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation.jobd.reasons import REASON_SITE
-from xtreemos.foundation.util.async_tasks import cancel_all
+from xtreemos.foundation.util.async_tasks import cancel_all, despite_full_disk
 from xtreemos.node.detached.node_jobs import NodeJobs
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.vo.runtime import VoRuntime
@@ -79,7 +79,7 @@ async def finish(
                 for job, attempt in jobs.held:
                     if orphan := live.get(f"{job}.{attempt}"):
                         log.info("%s", orphan.must_end(REASON_SITE))
-                await jobs.give_up(list(jobs.held), REASON_SITE)
+                await despite_full_disk(lambda: jobs.give_up(list(jobs.held), REASON_SITE), "the end of a former site's jobs")
             quiet = quiet + 1 if await jobs.is_settled(is_manager_gone=is_gone) else 0
         await cancel_all([running])
-    await done()
+    await despite_full_disk(done, "the removal of a former manager")

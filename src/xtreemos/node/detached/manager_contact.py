@@ -7,6 +7,8 @@ import os
 from pathlib import Path
 from typing import Protocol
 
+from xtreemos.foundation.util.atomic_files import lacks_space
+
 
 class Contact(Protocol):
     """Keeps over a restart of the daemon (not of the machine) when the manager was last heard of."""
@@ -33,6 +35,11 @@ class ContactFile:
             return -math.inf
 
     def save(self, clock_s: float) -> None:
+        """On a full disk the earlier time stays. The next daemon then freezes jobs too early, which is the safe side."""
         new = self._path.with_suffix(".new")
-        new.write_text(f"{self._clock_id} {clock_s!r}")
-        os.replace(new, self._path)
+        try:
+            new.write_text(f"{self._clock_id} {clock_s!r}")
+            os.replace(new, self._path)
+        except OSError as error:
+            if not lacks_space(error):
+                raise

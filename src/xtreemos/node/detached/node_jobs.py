@@ -65,6 +65,7 @@ from xtreemos.aem.status import has_lost_data
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.foundation.util.atomic_files import as_disk_full
 from xtreemos.node.detached.manager_contact import Contact
 from xtreemos.node.jobs.attempt_store import PRUNE_ROWS_MAX, Attempt, NodeStore, Offer, StoreBroken, fence_name, plan_recovery
@@ -368,7 +369,7 @@ class NodeJobs:
     async def run(self) -> None:
         """Serve until cancelled, once `recover` has been through; everything durable stays, jobs go on under jobd."""
         await self._recovered.wait()
-        await self._fence()  # before anything starts: we may have been away for long
+        await despite_full_disk(self._fence, "the fencing of jobs")  # before anything starts: we may have been away for long
         async with asyncio.TaskGroup() as tasks:
             self._tasks = tasks
             tasks.create_task(self._take_orders())
@@ -755,7 +756,7 @@ class NodeJobs:
         noted = [key for key in batch if key in self._held and self._held[key].handed]
         rest = [key for key in batch if key in self._held and not self._held[key].handed]
         if rest:
-            noted += await self._commit.do(self._store.hand_over, rest, self._life)
+            noted += await despite_full_disk(lambda: self._commit.do(self._store.hand_over, rest, self._life), "the start of jobs")
         for key in noted:
             held = self._held.get(key)
             if held is not None and held.submission is not None:
@@ -771,7 +772,7 @@ class NodeJobs:
             held.settled.set()  # no further signal is acknowledged
             if not held.signals.keys().isdisjoint(model.STOPPING_SIGNALS):  # else another node would start it
                 end = Ended(*key, Cause.KILLED, "killed before it started")
-            await self._record_ends([end])
+            await despite_full_disk(lambda: self._record_ends([end]), "the record of a refused start")
             return
         finally:
             held.settled.set()
@@ -798,7 +799,7 @@ class NodeJobs:
             if self._pending:
                 self._wake_launch.set()  # room that was kept for another VO may be free by now
             try:
-                more = await self._report_once()
+                more = await despite_full_disk(self._report_once, "the report to the job manager")
             except (Unreachable, model.BadMessage) as error:
                 logger.debug("report: %s", error)
                 await asyncio.sleep(model.BEAT_S / 2)  # no manager right now: ask again soon, but not in a storm
@@ -946,7 +947,7 @@ class NodeJobs:
         prune_s = -math.inf
         while True:
             await asyncio.sleep(FENCE_LOOK_S if self._held else IDLE_LOOK_S)
-            await self._fence()
+            await despite_full_disk(self._fence, "the fencing of jobs")
             if self._hooks.clock_s() - prune_s > PRUNE_S:
                 prune_s = -math.inf if await self._prune() else self._hooks.clock_s()
 

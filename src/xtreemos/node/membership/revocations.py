@@ -6,11 +6,12 @@ import asyncio
 import logging
 import math
 import time
+from collections.abc import Awaitable
 
 from xtreemos.fabric.rpc import Peer
-from xtreemos.foundation.util.async_tasks import despite_outages
+from xtreemos.foundation.util.async_tasks import despite_full_disk, despite_outages
 from xtreemos.node.availability import Availability
-from xtreemos.node.config import load_node
+from xtreemos.node.config import NodeConfig, load_node
 from xtreemos.node.context import Node
 from xtreemos.node.core import growing
 from xtreemos.node.core.service import CoreService
@@ -77,9 +78,11 @@ class Revocations:
         if runtime.secrets is not None and runtime.is_out:
             node.gate.remove(runtime.vo)
             runtime.stop_managing()
-        config = await despite_outages(
-            lambda: growing.give_place_up(node.paths, load_node(node.paths), node.vos, self._core.system), "leaving the fabric"
-        )
+
+        def leave() -> Awaitable[NodeConfig]:
+            return growing.give_place_up(node.paths, load_node(node.paths), node.vos, self._core.system)
+
+        config = await despite_outages(lambda: despite_full_disk(leave, "leaving the fabric"), "leaving the fabric")
         node.take_config(config)
 
     def _drop(self, vo: str, kind: str, name: str, record: Revocation, connected: list[Peer]) -> None:

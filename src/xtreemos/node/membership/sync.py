@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import logging
 
@@ -24,6 +25,8 @@ from xtreemos.vo.records.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
+FULL_DISK_AGAIN_S = 2.0
+
 
 class Memberships(Component):
     """Runs each `VoRuntime`, and reacts to its changes. `moved`: see `Moving.hear`."""
@@ -37,6 +40,7 @@ class Memberships(Component):
         self._moved = moved
         self._quorum = quorum
         self._revocations = revocations
+        self._is_incomplete = asyncio.Event()
         self._followed: dict[str, tuple[object, set[str]]] = {}
         """By VO: the configuration, and the keys of the core nodes' records, when these were last acted on."""
 
@@ -53,6 +57,20 @@ class Memberships(Component):
     def methods(self) -> dict[str, Handler]:
         return {"core.moved": guarded(frozenset({"node"}), self._moved)}
 
+    async def run(self) -> None:
+        """Enter the members and groups that a full disk has kept out."""
+        while await self._is_incomplete.wait():
+            log.warning("new members and groups get no accounts while the disk is full")
+            while self._guests.is_incomplete:
+                await asyncio.sleep(FULL_DISK_AGAIN_S)
+                self._update_guests()
+            self._is_incomplete.clear()
+
+    def _update_guests(self) -> None:
+        self._guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
+        if self._guests.is_incomplete:
+            self._is_incomplete.set()
+
     def _present(self, runtime: VoRuntime) -> None:
         """Show the node's current credentials of a VO wherever it listens."""
         self._node.gate.set_identity(runtime.issued.identity, runtime.admission)
@@ -67,7 +85,7 @@ class Memberships(Component):
         """A public record of a VO changed (None: any may have): accounts, and who the core nodes are."""
         kind, _dot, name = (key or "").partition(".")
         if key is None or (kind == "user" and not self._guests.is_current(runtime.vo, name, runtime.users.get(name))):
-            self._guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
+            self._update_guests()
         config, cores = self._followed.get(runtime.vo, (None, set()))
         is_core = key in cores or (kind == "node" and name in runtime.nodes and runtime.nodes[name].core)
         if key is not None and not is_core and config == (self._node.config, runtime.entry):

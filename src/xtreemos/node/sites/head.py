@@ -204,7 +204,7 @@ class Head:
             await wait_and_clear(self._keys_ordered, None)
         assert self.record is not None
         record = msgspec.structs.replace(self.record, keys=keys)
-        self._files.save(record)
+        await self._patiently("new keys", lambda: asyncio.to_thread(self._files.save, record))
         self.record, self.serves = record, False
         log.info("site %s: xosd restarts with new keys", self.site.name)
         self._node.start_anew()

@@ -16,6 +16,7 @@ from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.status import is_success
 from xtreemos.errors import XosError
 from xtreemos.foundation.jobd.reasons import REASON_TIME
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.availability import Availability
 from xtreemos.node.component import Component
@@ -107,7 +108,7 @@ class Allocation(Component, JobHook):
         self._availability.leaving.add(runtime.vo)
         if not runtime.is_out:
             await self._hand_in(runtime.vo)
-        write_atomically(self._mark, why.encode())
+        await despite_full_disk(lambda: asyncio.to_thread(write_atomically, self._mark, why.encode()), "the end of the pilot")
 
     async def _interrupt(self) -> None:
         """End the remaining jobs as Slurm would. A foreground job with `--retry` is left to be lost, so that it starts again."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 from xtreemos.aem.scheduling import pilots
 from xtreemos.errors import XosError
 from xtreemos.foundation.network.addresses import own_addresses
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.detached.launcher import Launcher
@@ -70,11 +71,15 @@ class LoginNode(Component):
             listener = socket.create_server(("", 0))
         hosts = [one.address for one in own_addresses() if not one.address.startswith("127.")]
         if (door := Door(hosts=hosts, port=listener.getsockname()[1], key=before.key)) != before:  # the home may be over its quota
-            self._exchange.set_door(door)
+            try:
+                self._exchange.set_door(door)
+            except OSError:
+                listener.close()
+                raise
         return listener, before.key
 
     async def _serve(self, runtime: VoRuntime) -> None:
-        listener, key = await asyncio.to_thread(self._listen)
+        listener, key = await despite_full_disk(lambda: asyncio.to_thread(self._listen), "the gateway of the pilots")
         forwarder = Forwarder(listener, key, lambda host: _is_of_vo(runtime, host))
         try:
             while True:

@@ -37,8 +37,8 @@ from xtreemos.foundation.linux.process_exit import start_ticks
 from xtreemos.foundation.paths import NodePaths, vo_ports
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
 from xtreemos.foundation.util.async_tasks import Tasks
-from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.foundation.util.shares import may_take
+from xtreemos.foundation.util.atomic_files import lacks_space, write_atomically
 from xtreemos.node.component import Component
 from xtreemos.node.ssh import leftovers
 from xtreemos.node.ssh.leftovers import HANG_UP_S, POLL_S, processes_in
@@ -466,7 +466,12 @@ class SshDoors(Component):
         """End a connection, and the processes of its interactive login."""
         hang_up(connection)
         connection.is_dismissed = True
-        self._note(connection)
+        try:
+            self._note(connection)
+        except OSError as error:
+            if not lacks_space(error):
+                raise
+            log.warning("only this daemon knows that the connection of sshd %d is dismissed: %s", connection.pid, error)
 
     def leave(self, vo: str) -> None:
         """Stop listening for a VO, and end its connections."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.foundation import releases
+from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.infra.filter_launcher import FilterLauncher
 from xtreemos.infra.kept.service import KeptService
 from xtreemos.infra.log.service import LogService
@@ -39,7 +40,9 @@ async def serve_applications(
     async def vouch(_uid: int, _refused: str) -> tuple[str, Credentials]:
         return "sieve", await for_sieves(desk)
 
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    await despite_full_disk(
+        lambda: asyncio.to_thread(folder.mkdir, 0o700, parents=True, exist_ok=True), f"the creation of {folder}"
+    )
     door = folder / SOCKET
     account = account_key(desk.keys.secrets).public
     kept = KeptService(fabric, DurableBook(desk), are_cores_upgraded=are_cores_upgraded)

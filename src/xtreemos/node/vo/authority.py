@@ -17,7 +17,7 @@ from typing import Any, Final
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.util.async_tasks import despite_outages
+from xtreemos.foundation.util.async_tasks import despite_full_disk, despite_outages
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import SignedDocument
 from xtreemos.vo.pki.authority_keys import (
@@ -152,5 +152,5 @@ async def _publish_and_renew(runtime: VoRuntime) -> None:
     await publish(runtime)  # also a renewal that an outage has interrupted, which is not due again
     while True:
         if is_due(runtime.issued.trust, time.time()) and has_root(runtime.folder):
-            await prolong(runtime, load_root(runtime.folder))
+            await despite_full_disk(lambda: prolong(runtime, load_root(runtime.folder)), f"the authority of VO {runtime.vo}")
         await asyncio.sleep(LOOK_S)

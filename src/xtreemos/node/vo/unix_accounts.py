@@ -5,8 +5,10 @@ No file lists users: xosd writes a snapshot for userdb whenever membership chang
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Container, Mapping
+import sqlite3
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +16,7 @@ from xtreemos.foundation.identity.accounts import Account, Accounts, NameTaken, 
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.userdb import load_snapshot, local_names
 from xtreemos.foundation.userdb_calls import shared_names, spellings
+from xtreemos.foundation.util.atomic_files import lacks_space
 
 if TYPE_CHECKING:
     from xtreemos.node.vo.runtime import VoRuntime
@@ -35,6 +38,8 @@ class Guests:
         self._shared = _shared(self._members)
         self._groups: dict[str, dict[str, tuple[str, ...]]] = {}
         """VO -> user -> groups, as the snapshot has them."""
+        self.is_incomplete = False
+        """A full disk has kept the latest `update` from entering something. The caller repeats it."""
 
     def add_vo(self, vo: str) -> None:
         """Make the folder that sandboxes of this VO see as their userdb."""
@@ -45,19 +50,31 @@ class Guests:
 
         A VO that this daemon has not heard of yet, or cannot serve (None), keeps its accounts: programs of its members may be running.
         """
+        self.is_incomplete = False
         self._members = {
             vo: self._members_of(vo, runtime.users) if runtime and runtime.synced.is_set() else self._members.get(vo, ((), ()))
             for vo, runtime in sorted(vos.items())
         }
         if self._members != self._written:
-            _write(self._paths, self._members)
-            self._shared = _shared(self._members)
-            self._written = self._members
+            with self._unless_full():
+                _write(self._paths, self._members)
+                self._shared = _shared(self._members)
+                self._written = self._members
         self._groups = {
             vo: {name: user.groups for name, user in runtime.users.items()}
             for vo, runtime in vos.items()
             if runtime and runtime.synced.is_set()
         }
+
+    @contextlib.contextmanager
+    def _unless_full(self) -> Iterator[None]:
+        """Skip a step on a full disk. A new member without a number must not delay the removal of another one."""
+        try:
+            yield
+        except (OSError, sqlite3.Error) as error:
+            if not lacks_space(error):
+                raise
+            self.is_incomplete = True
 
     def is_current(self, vo: str, user: str, record: PublicUser | None) -> bool:
         """Tell whether the snapshot agrees with a user's record (None: no member), so that `update` would change nothing for that user."""
@@ -66,13 +83,15 @@ class Guests:
     def _members_of(self, vo: str, users: Mapping[str, PublicUser]) -> Members:
         # Only accounts that this daemon has read from the table are reused: an earlier daemon's snapshot may be of another table.
         known = {account.user: account for account in self._members.get(vo, ((), ()))[0]} if vo in self._groups else {}
-        self._accounts.enter_all(sorted(users.keys() - known.keys()), vo)
+        with self._unless_full():
+            self._accounts.enter_all(sorted(users.keys() - known.keys()), vo)
         accounts = []
         for user in sorted(users):
             try:
                 if (mapping := self._accounts.mapping(user, vo)) is not None:
                     known[user] = Account(user, vo, self._accounts.uid_for(user, vo), mapping.accepted)
-                accounts.append(known.get(user) or Account(user, vo, self._accounts.uid_for(user, vo)))
+                with self._unless_full():
+                    accounts.append(known.get(user) or Account(user, vo, self._accounts.uid_for(user, vo)))
             except NameTaken as error:
                 log.warning("%s@%s has no account here: %s", user, vo, error)
         return tuple(accounts), tuple(self._teams(vo, users))
@@ -87,7 +106,8 @@ class Guests:
         found = []
         for group in sorted(members):
             try:
-                found.append(Team(group, vo, self._accounts.gid_for(group, vo), tuple(members[group])))
+                with self._unless_full():
+                    found.append(Team(group, vo, self._accounts.gid_for(group, vo), tuple(members[group])))
             except NameTaken as error:
                 log.warning("group %s of VO %s has no number here: %s", group, vo, error)
         return found

@@ -136,3 +136,18 @@ def test_uids_come_from_the_table_and_not_from_the_list_of_an_earlier_daemon(sta
     written = {row["user"]: row["uid"] for row in json.loads(paths.snapshot.read_text())["users"]}
     assert written == {one.user: one.uid for one in fresh.all()}
     fresh.close()
+
+
+def test_on_a_full_disk_a_member_is_removed_at_once_and_a_new_one_is_entered_later(started):
+    start, users = started
+    guests = start()
+    guests.update({"demo": vo("alice", "bob")})
+    database = guests._accounts._db
+    database.execute("CREATE TABLE filler (x)")
+    database.execute("CREATE TRIGGER fills AFTER INSERT ON account BEGIN INSERT INTO filler VALUES (zeroblob(100000)); END")
+    database.execute("PRAGMA max_page_count = 1")
+    guests.update({"demo": vo("alice", "carol")})
+    assert (users(), guests.is_incomplete) == ({"alice"}, True)
+    database.execute("PRAGMA max_page_count = 1000")
+    guests.update({"demo": vo("alice", "carol")})
+    assert (users(), guests.is_incomplete) == ({"alice", "carol"}, False)
