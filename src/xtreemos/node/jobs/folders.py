@@ -38,6 +38,7 @@ STRAY_S = 600.0
 SAVE_S = 60.0
 """For so long, output that waits for its copy in the home is not deleted to free space."""
 SWEEP_S = 120.0
+SPARED_SWEEP_S = 5.0  # after a sweep that has spared much output for its copy
 UNSWEPT_PART = 32
 """A sweep comes early when jobs have ended with this fraction of the free space as their output."""
 LOOK_S = 0.5
@@ -54,6 +55,9 @@ class Folder:
     spooled: bool
     size_bytes: int = 0
     is_unsaved: bool = False
+
+    def is_being_saved(self, now_at: float) -> bool:
+        return self.is_unsaved and now_at - self.at <= SAVE_S
 
 
 def superfluous(
@@ -82,7 +86,7 @@ def beyond_bound(
     folders: Iterable[Folder], now_at: float, free_bytes: int, owners: Callable[[], Mapping[str, Hashable]]
 ) -> list[str]:
     """Return the keys of the output that must go for its size. `owners` returns the member of each key, and is called only then."""
-    counted = sorted((one for one in folders if not one.is_unsaved or now_at - one.at > SAVE_S), key=lambda one: one.size_bytes)
+    counted = sorted((one for one in folders if not one.is_being_saved(now_at)), key=lambda one: one.size_bytes)
     total_bytes = sum(one.size_bytes for one in counted)
     excess_bytes = total_bytes - (free_bytes + total_bytes) // FREE_PART
     if excess_bytes <= 0:
@@ -172,16 +176,17 @@ class Sweeper:
         """Sweep for ever."""
         while True:
             self._unswept_bytes, self._unswept_bytes_max = 0, free_bytes_of(self._jobs) // UNSWEPT_PART
-            gone = [key for key in await asyncio.to_thread(self._superfluous, set(self._live)) if key not in self._live]
-            if gone:
+            folders = await asyncio.to_thread(scan, self._jobs, set(self._live))
+            if gone := [key for key in await asyncio.to_thread(self._superfluous, folders) if key not in self._live]:
                 log.info("%d folders of ended jobs are deleted", len(gone))
                 await asyncio.to_thread(remove, self._jobs, gone)
             await asyncio.sleep(LOOK_S)
-            await wait_and_clear(self._is_due, SWEEP_S)
+            spared_bytes = sum(one.size_bytes for one in folders if one.is_being_saved(time.time()))
+            await wait_and_clear(self._is_due, SPARED_SWEEP_S if spared_bytes > self._unswept_bytes_max else SWEEP_S)
 
-    def _superfluous(self, live: set[str]) -> set[str]:
+    def _superfluous(self, folders: list[Folder]) -> set[str]:
         """Return the keys of the folders that are too old, too many or too large. Blocks: for a thread."""
-        folders, now_at = scan(self._jobs, live), time.time()
+        now_at = time.time()
         disk_bytes = shutil.disk_usage(self._jobs).total or math.inf  # some file systems state no size
         old = set(superfluous(folders, now_at, disk_bytes=disk_bytes))
         free_bytes = free_bytes_of(self._jobs) + sum(one.size_bytes for one in folders if one.key in old)
