@@ -219,7 +219,12 @@ class Features:
             self.metering,
             Processes(jobs),
             Protection(
-                jobs.cgroups, jobs.live, node.config.memory_bytes, jobs.ledger.is_driver, is_dedicated=node.config.dedicated
+                jobs.cgroups,
+                jobs.live,
+                node.config.memory_bytes,
+                jobs.ledger.is_driver,
+                is_nested=lambda: jobs.nests_groups,
+                is_dedicated=node.config.dedicated,
             ),
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),

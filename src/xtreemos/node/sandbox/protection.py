@@ -208,6 +208,8 @@ class Enforcer:
         self._active: Container[Account] = ()
         self._is_contended = False
         self._trouble = ""
+        self.score_min = min(OOM_SCORE, int(Path("/proc/self/oom_score_adj").read_text()))
+        """In a container, root may be unable to give a job a lower score than its own."""
         self.killed: deque[str] = deque(maxlen=KILLED_MAX)
         """The latest containers that were killed for their files in memory."""
 
@@ -215,14 +217,19 @@ class Enforcer:
         """Tell whether the present limits of a user suit a further job without a booking. This does not block."""
         return account in self._active or (account in self._limits and not self._is_contended)
 
-    def enforce(self, bookings: Sequence[Booking]) -> None:
-        """Make one pass. A failure is logged once, and the next pass tries again."""
+    def enforce(self, bookings: Sequence[Booking], *, is_nested: bool = True) -> None:
+        """Make one pass. A failure is logged once, and the next pass tries again. Users have groups only if the layout `is_nested`."""
+        errors: list[Exception] = []
         try:
             held = {account: self._cgroups.holding(account) for account in {one.account for one in bookings}}
-            self._update_scores(bookings, held)  # first, because a lower limit may kill
-            errors = self._update_limits(bookings, held, postponed=self._kill_hoarding_job(bookings, held))
+            try:
+                self._update_scores(bookings, held)  # first, because a lower limit may kill
+            except OSError as error:
+                errors.append(error)
+            if is_nested:
+                errors += self._update_limits(bookings, held, postponed=self._kill_hoarding_job(bookings, held))
         except OSError as error:
-            errors = [error]
+            errors.append(error)
         if errors and str(errors[0]) != self._trouble:
             log.warning("cannot protect the users' jobs from each other: %s", errors[0])
         self._trouble = str(errors[0]) if errors else ""
@@ -280,7 +287,7 @@ class Enforcer:
         for one in bookings:
             if one.is_started and one.container not in self._scores:
                 pids = self._cgroups.pids(self._cgroups.adopt(one.container, one.account))
-                if _set_score(pids, wanted[one.container]):
+                if _set_score(pids, max(wanted[one.container], self.score_min)):
                     self._scores[one.container] = wanted[one.container]
         self._has_scores = is_scarce or len(self._scores) < len(wanted)
 
@@ -304,12 +311,14 @@ class Protection(JobHook, Component):
         lent_bytes: int,
         lends: Callable[[RunningAttempt], bool],
         *,
+        is_nested: Callable[[], bool],
         is_dedicated: bool = False,
     ) -> None:
         """`live` is the node's table of attempts, which its owner keeps current. For `lent_bytes` see `jobs_memory_bytes`."""
         self._capacity_bytes = jobs_memory_bytes(_machine_memory()[0], lent_bytes)
         self._threads_max = probe_sizes().all_threads_max(cgroups.threads_of_machine())
         self._lends = lends
+        self._is_nested = is_nested
         self._is_dedicated = is_dedicated
         self._cgroups = cgroups
         self._live = live
@@ -327,12 +336,13 @@ class Protection(JobHook, Component):
 
     async def before_start(self, running: RunningAttempt) -> None:
         self._wake.set()
-        if running.use.memory_bytes or not self._enforcer.is_ready_for(Account(running.vo, running.user)):
+        is_ready = self._enforcer.is_ready_for(Account(running.vo, running.user))
+        if running.use.memory_bytes or (not is_ready and self._is_nested()):
             await self._enforce()
 
     async def prepare(self, start: Start) -> None:
         if booked_bytes := self._booked_bytes(start.running):
-            score = booked_score(booked_bytes, self._capacity_bytes)
+            score = max(booked_score(booked_bytes, self._capacity_bytes), self._enforcer.score_min)
             start.adapt(lambda sandbox: dataclasses.replace(sandbox, oom_score=score))
 
     async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
@@ -355,7 +365,7 @@ class Protection(JobHook, Component):
 
     async def _enforce(self) -> None:
         async with self._enforcing:
-            await asyncio.to_thread(self._enforcer.enforce, self._bookings())
+            await asyncio.to_thread(self._enforcer.enforce, self._bookings(), is_nested=self._is_nested())
 
     def _booked_bytes(self, running: RunningAttempt) -> int:
         return 0 if running.into else min(running.use.memory_bytes or 0, self._capacity_bytes)
