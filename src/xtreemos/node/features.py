@@ -218,14 +218,7 @@ class Features:
             self.metering.readings,
             self.metering,
             Processes(jobs),
-            Protection(
-                jobs.cgroups,
-                jobs.live,
-                node.config.memory_bytes,
-                jobs.ledger.is_driver,
-                is_nested=lambda: jobs.nests_groups,
-                is_dedicated=node.config.dedicated,
-            ),
+            self._protection(),
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
@@ -254,6 +247,17 @@ class Features:
             *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
+
+    def _protection(self) -> Protection:
+        config, jobs = self._node.config, self.jobs
+        return Protection(
+            jobs.cgroups,
+            jobs.live,
+            config.memory_bytes,
+            jobs.ledger.is_driver,
+            is_nested=lambda: jobs.nests_groups,
+            is_dedicated=config.dedicated,
+        )
 
     def _admission(self) -> list[Component | JobHook]:
         """Return the part of `in_order` that admits jobs. A user gets the first refusal."""
