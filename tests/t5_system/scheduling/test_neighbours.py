@@ -120,7 +120,7 @@ def test_a_greedy_job_harms_no_bystander(node, alone_s, load, capsys):
         f"xos ps {greedy} | tail -n 1; xos kill -9 {greedy} >&2; xos wait {greedy} >&2; true", user="bob", timeout_s=120
     )
     with capsys.disabled():
-        print(f"\n{load}: a bystander with a booked core took {slowdown:.2f} times as long; the load was {state.split()[2]}")
+        print(f"\n{load}: a bystander with a booked core took {slowdown:.2f} times as long; state of the load: {state.split()[2]}")
 
 
 @pytest.mark.parametrize("load", ["shm", "tmp", "small-processes"])
