@@ -159,6 +159,37 @@ def test_files_that_are_newer_than_restored_metadata_are_right_or_fail(encrypt):
         wait_for(lambda: _lost(grid) == 0, "the end of the report")
 
 
+def _health(grid):
+    return ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]
+
+
+@pytest.mark.log_warnings(".")
+def test_a_file_that_had_no_recorded_size_at_the_backup_and_was_replaced_fails_and_needs_no_repair():
+    with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2, ahead=True)) as grid:
+        here, there = grid.paths
+        for name in ("cur", "empty"):
+            (here / name).touch()
+        (here / "deleted").write_bytes(OLD)
+        _read_elsewhere(there)
+        with (here / "cur").open("w") as file:
+            restore = _back_up(grid)
+            file.write("1\n")
+        (here / "t").write_text("2\n")
+        (here / "t").rename(here / "cur")
+        (here / "deleted").unlink()
+        _read_elsewhere(there)
+        for mount in grid.mounts:
+            mount.stop()
+        wait_for(lambda: _deleted(grid, 2), "the deletions")
+        restore()
+        grid.mounts[0].start()
+        wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
+        with pytest.raises(OSError, match="Input/output"):
+            (here / "cur").read_bytes()
+        assert (here / "empty").read_bytes() == b""
+        assert _lost(grid) == 2
+
+
 @pytest.mark.log_warnings(".")
 def test_a_replica_that_was_struck_out_after_the_backup_is_not_read():
     with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2)) as grid:

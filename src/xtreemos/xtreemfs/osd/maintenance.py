@@ -29,6 +29,7 @@ from xtreemos.xtreemfs.osd.model import PARTS, DamageRow, Key, Scrubbed, key_of,
 from xtreemos.xtreemfs.osd.passthrough import PassthroughDescriptors
 from xtreemos.xtreemfs.osd.snapshot_blocks import FOLDER
 from xtreemos.xtreemfs.osd.store import Entry, Store
+from xtreemos.xtreemfs.protocol.replicas import DELETED_KEEP_S
 
 log = logging.getLogger(__name__)
 
@@ -37,8 +38,6 @@ QUIET_S = 2.0
 """A synced column gets its clean mark after so long without a change."""
 SYNC_ALL_S = 5.0
 """What nobody synced is synced by us after about so long, as ext4 commits its journal. Measured: 30 s is no faster."""
-GONE_KEEP_S = 86_400
-"""How long deleted files are remembered; longer than any capability lives."""
 FORGET_EVERY_S = 3600.0
 """Looks for those that need not be: they are walked all, and a day may have left a million."""
 COUNT_EVERY_S = 86_400.0
@@ -420,7 +419,7 @@ class OsdMaintenance:
             log.info("%d blocks that were not synced before a crash were torn; they were taken as they are", torn)
 
     async def _forget_gone(self) -> None:
-        before_s = self._store.now() - GONE_KEEP_S
+        before_s = self._store.now() - DELETED_KEEP_S
         for shelf in self._store.shelves:
             old = await self._store.thread(shelf.forgettable, before_s)
             if old:

@@ -106,7 +106,7 @@ class Witness:
 async def state_of(store: Store, key: Key) -> ColumnState:
     """Return what there is of a column, and under which epoch and layout it was changed last."""
     if store.fences.is_gone(key.ino):
-        return ColumnState("absent")
+        return ColumnState("absent", is_deleted=True)
     try:
         async with store.entry(key) as entry, entry.lock:
             version = store.fence(key.ino, entry.column).layout_version

@@ -90,6 +90,8 @@ class ReplicationFactor(Message, frozen=True, array_like=True):
     copies: int = -1
 
 
+DELETED_KEEP_S = 86_400
+"""How long an OSD remembers deleted files; longer than any capability lives."""
 PROOFS_MAX = 32
 
 
@@ -116,3 +118,5 @@ class ColumnState(Message, frozen=True, array_like=True):
     """Of its last writer."""
     layout_version: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
     """Capabilities of older layouts are refused."""
+    is_deleted: bool = False
+    """The column is absent because its file was deleted, which an OSD remembers for `DELETED_KEEP_S`."""

@@ -15,7 +15,7 @@ from xtreemos.xtreemfs.mrc.machine.model import Inode
 from xtreemos.xtreemfs.mrc.machine.volumes import BORN_S, EPOCHS_A_SECOND
 from xtreemos.xtreemfs.mrc.restore.verdict import Verdict, judge
 from xtreemos.xtreemfs.osd.witness import LEAP, Witness
-from xtreemos.xtreemfs.protocol.replicas import ColumnState
+from xtreemos.xtreemfs.protocol.replicas import DELETED_KEEP_S, ColumnState
 
 FILE = Inode(7, stat.S_IFREG, 1, 0, 0, 900, 2, 0, 0, 0, 0, 0, 1)
 TWO = Layout(3, 1 << 20, (Replica(("a",)), Replica(("b",))))
@@ -46,6 +46,35 @@ def test_a_file_follows_its_newest_replica(a, b, verdict):
 def test_a_file_that_was_open_at_the_backup_may_have_changed_under_its_old_epoch():
     cut = ColumnState("there", 4, 1, 50, 3)
     assert judge(FILE, TWO, [[cut], [cut]], (100, 200), had_writer=True) == Verdict((), 4, 1)
+
+
+DELETED = ColumnState("absent", is_deleted=True)
+EMPTY = Inode(7, stat.S_IFREG, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)
+LOST = Verdict(is_lost=True)
+
+
+@pytest.mark.parametrize(
+    ("inode", "a", "b", "circumstances", "verdict"),
+    [
+        (EMPTY, DELETED, DELETED, {"had_writer": False}, LOST),
+        (EMPTY, DELETED, DELETED, {}, LOST),
+        (EMPTY, ABSENT, DELETED, {"wiped": "a"}, LOST),
+        (EMPTY, ABSENT, ABSENT, {}, Verdict()),
+        (EMPTY, ABSENT, ABSENT, {"wiped": "a"}, Verdict()),
+        (EMPTY, ABSENT, ABSENT, {"wiped": "ab"}, LOST),
+        (EMPTY, ABSENT, ABSENT, {"wiped": "ab", "had_writer": False}, Verdict()),
+        (EMPTY, ABSENT, ABSENT, {"now_ns": 2 * DELETED_KEEP_S * 10**9}, LOST),
+        (EMPTY, ABSENT, ABSENT, {"now_ns": 2 * DELETED_KEEP_S * 10**9, "had_writer": False}, Verdict()),
+        (EMPTY, ABSENT, DELETED, {"wiped": "a", "had_writer": False}, LOST),
+        (EMPTY, DROPPED, ABSENT, {}, Verdict(("a",))),
+        (EMPTY, ABSENT, OLD, {"wiped": "a"}, Verdict((), 900, 2)),
+        (FILE, ABSENT, ABSENT, {"wiped": "a", "had_writer": False}, LOST),
+        (FILE, ABSENT, ABSENT, {"wiped": "ab"}, Verdict()),
+        (FILE, DELETED, OLD, {}, Verdict(("a",))),  # one object server's word destroys no other replica
+    ],
+)
+def test_a_file_without_columns_is_empty_only_if_nothing_suggests_a_loss(inode, a, b, circumstances, verdict):
+    assert judge(inode, TWO, [[a], [b]], (100, 200), **{"had_writer": True} | circumstances) == verdict
 
 
 def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():

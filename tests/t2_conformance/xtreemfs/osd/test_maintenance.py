@@ -325,7 +325,7 @@ def test_housekeeping_that_a_full_disk_refuses_is_done_when_there_is_room_again(
         await kit.write(0, DATA)
         await kit.store.delete([KEY.ino])
         await kit.clean()
-        kit.ahead_s = maintenance.GONE_KEEP_S + 10.0
+        kit.ahead_s = maintenance.DELETED_KEEP_S + 10.0
         kit.table.full = True
 
         def full_until_refused():

@@ -120,9 +120,12 @@ def _is_ours(ino: int, seen: Picture, mrc: str, volumes: Mapping[int, VolumeReco
 def _missing(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
     there, lost = columns.keys("there"), columns.keys("lost")
     held = columns.by_file("there", "lost") if seen.bare else {}
+    deleted = _deleted(seen, columns)
     for ino, inode in seen.inodes.items():
         row = seen.volumes.get(ino >> NUMBER_BITS)
-        if not inode.is_file or inode.flags & LOST or not (inode.size or ino in seen.bare) or (row is not None and not row.is_own):
+        if inode.flags & LOST or ino in deleted:  # see `_outlived`
+            continue
+        if not inode.is_file or not (inode.size or ino in seen.bare) or (row is not None and not row.is_own):
             continue
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         layout = state.cold(ino).layout
@@ -242,15 +245,23 @@ def _settled(seen: Picture, state: State) -> set[int]:
     return seen.inodes.keys() - seen.bare - {ino for ino, _client, _row in state.writers()}
 
 
+def _deleted(seen: Picture, columns: Columns) -> set[int]:
+    """Return the files that an object server has deleted and no other one has, whether or not the MRC has noticed the restore yet."""
+    told = {ino for _osd, ino, _column in columns.keys("deleted") if ino in seen.inodes and seen.inodes[ino].nlink}
+    own = {ino for ino in told if (row := seen.volumes.get(ino >> NUMBER_BITS)) is not None and row.is_own}
+    return own - columns.by_file().keys() if own else own
+
+
 def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
     """Files whose data has left their object servers after this store was copied (`mrc.restore`): it was deleted, or moved to others."""
-    inodes = [inode for inode in seen.inodes.values() if inode.flags & LOST]
+    deleted = _deleted(seen, columns)
+    inodes = [inode for inode in seen.inodes.values() if inode.flags & LOST or inode.ino in deleted]
     there = columns.by_file() if inodes else {}
     for inode in inodes:
         ino, layout = inode.ino, state.cold(inode.ino).layout
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         best = {column: max(rows, key=lambda row: row[1].length) for column, rows in there.get(ino, {}).items()}
-        if columns.silent or any(row.length < 0 for _osd, row in best.values()):
+        if (columns.silent and ino not in deleted) or any(row.length < 0 for _osd, row in best.values()):
             yield Finding(f"{name}: its data is not where this older metadata has it", ino, "it is looked for when all object servers answer")
         elif layout is None or not best:
             yield Finding(f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version", ino)

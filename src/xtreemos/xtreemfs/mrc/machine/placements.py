@@ -86,6 +86,12 @@ def find(kv: Kv, ino: int) -> File | None:
     return File(_to_inode(inode), layout, is_live) if inode is not None and layout is not None else None
 
 
+def key_of(kv: Kv, ino: int) -> bytes | None:
+    """Return the `Placement.key` of a file; None if the index does not have it."""
+    entry = _entry(kv, ino)
+    return entry.key if entry is not None else None
+
+
 def osds_of(kv: Kv, volume: int) -> set[str]:
     """Return the OSDs that have files of a volume."""
     return {osd for one in scan(kv, volume) for osd in one.osds}

@@ -99,6 +99,9 @@ class Comparing(Protocol):
     def is_uncompared(self, ino: int) -> bool:
         """Tell whether `before_use` may change a file, so that its attributes must not be cached."""
 
+    def lost(self) -> set[int]:
+        """Return the files that have no data since a restore."""
+
 
 class Core:
     """The parts of a running MRC that its methods use. One per process; everything runs in one event loop."""

@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
@@ -19,7 +20,6 @@ from xtreemos.xtreemfs.model import OSD_SILENT_S, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import placements
-from xtreemos.xtreemfs.mrc.machine.model import LOST
 from xtreemos.xtreemfs.mrc.machine.placements import File, Placement
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
@@ -246,11 +246,15 @@ class Repairing:
             return found
 
     async def count(self, fleet: Fleet) -> Survey:
-        """Judge all placements by these object servers."""
+        """Judge all placements by these object servers. The files that a restore has lost lack no replica."""
         core, found = self._core, Survey()
         shunned = core.shunned()
+        lost = Counter(placements.key_of(core.journal.store.kv, ino) for ino in core.restore.lost())
         async for placement, record in self.placements():
-            found.note(placement, placement.wish or record.policy.copies, fleet.within(core.zones(record.id)), shunned)
+            found.files += lost[placement.key]
+            if (left := placement.files - lost[placement.key]) > 0:
+                wish = placement.wish or record.policy.copies
+                found.note(placement._replace(files=left), wish, fleet.within(core.zones(record.id)), shunned)
         return found
 
     async def _plan(self) -> None:
@@ -431,7 +435,7 @@ class Repairing:
                 for ino, row in rows:
                     if (file := self._copier.find(ino)) is None or ino in self._running or ino == self._moved:
                         continue
-                    if not (self._is_needed(file, osd) or self._core.restore.is_uncompared(ino) or file.inode.flags & LOST):
+                    if not (self._is_needed(file, osd) or self._core.restore.is_uncompared(ino)):
                         files.append((ino, row.width, file.layout.version))
                         if row.digests:  # a crash may leave the column without its snapshots
                             self._core.execute(do.Strike((osd,), (ino,)))

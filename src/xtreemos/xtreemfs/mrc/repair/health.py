@@ -49,7 +49,7 @@ class Reporting:
             stuck=survey.stuck,
             failing=len(failing),
             partial=len(repairing.partial()),
-            lost=len(self._restore.lost()),
+            lost=len(self._lost_names()),
         )
         reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
         removed_bytes = min(survey.removed_bytes, FILE_BYTES_MAX)
@@ -63,6 +63,11 @@ class Reporting:
             answered=self._restore.answered(LATE_S),
         )
         return await core.leasing.ordered(found, call)
+
+    def _lost_names(self) -> list[int]:
+        """Return the lost files that are still to be removed."""
+        inodes = map(self._core.raw_state.find_inode, self._restore.lost())
+        return [inode.ino for inode in inodes if inode is not None and inode.nlink]
 
     def _shown(self, call: ServerCall, who: Who) -> Container[int]:
         """Return the volumes whose paths a member may see. PermissionRefused: the caller is no member."""
@@ -85,13 +90,15 @@ class Reporting:
         known = dict.fromkeys(repairing.partial(), "a replica lacks a snapshot")
         known |= dict.fromkeys(repairing.damaged.files(), "a replica is damaged")
         known |= {ino: f"repair fails: {reason}" for ino, reason in repairing.failing().items()}
-        known |= dict.fromkeys(self._restore.lost(), "it has no data since the metadata was restored")
+        lost = self._restore.lost()
+        known |= dict.fromkeys(self._lost_names(), "it has no data since the metadata was restored")
         troubles = dict(itertools.islice((row for row in known.items() if volume_of(row[0]) in volumes), NAMED_MAX))
         async for placement, record in repairing.placements():
             if record.id in volumes and len(troubles) < NAMED_MAX:
                 words = trouble_of(placement.layout, placement.wish or record.policy.copies, repairing.fleet(record.id, LATE_S))
                 for ino in placements.files(kv, placement, 0, NAMED_MAX - len(troubles)) if words else ():
-                    troubles.setdefault(ino, words)
+                    if ino not in lost:
+                        troubles.setdefault(ino, words)
         return [(path, troubles[ino]) for ino, path in (await self._named(troubles)).items()]
 
     async def _named(self, inos: Iterable[int]) -> dict[int, str]:

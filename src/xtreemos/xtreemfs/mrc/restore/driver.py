@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Layout, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import history
+from xtreemos.xtreemfs.mrc.machine import history, osd_stores, placements
 from xtreemos.xtreemfs.mrc.machine.model import LOST, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
@@ -153,7 +153,13 @@ class Restore:
             ):  # it has kept its lease since before the backup, and knows better
                 return
             if self._old_file(ino) == found:
-                self._carry_out(ino, judge(inode, layout, replicas, forgotten, had_writer=ino in self._written))
+                had_writer, wiped = ino in self._written, self._wiped(inode, layout)
+                verdict = judge(inode, layout, replicas, forgotten, had_writer=had_writer, wiped=wiped, now_ns=time.time_ns())
+                self._carry_out(ino, verdict)
+
+    def _wiped(self, inode: Inode, layout: Layout) -> set[str]:
+        kv, records = self._core.journal.store.kv, self._core.directory.state.osds
+        return {osd for osd in layout.osds if osd in records and osd_stores.predates(kv, inode.btime_ns, osd, records[osd].since)}
 
     async def _columns(self, inode: Inode, layout: Layout) -> list[list[ColumnState]]:
         records = self._core.directory.state.osds
@@ -165,12 +171,10 @@ class Restore:
             if osd in self._silent and time.monotonic() < self._silent[osd] + TURN_S:
                 raise _unanswered(osd)
             try:
-                found = await self._osds.column(osd, inode.ino, column)
+                return await self._osds.column(osd, inode.ino, column)
             except XosError as error:
                 self._silent[osd] = time.monotonic()
                 raise _unanswered(osd) from error
-            is_lost = found.state == "absent" and self._core.went_with_disk(inode, layout, column, osd)
-            return ColumnState("unknown") if is_lost else found
 
         return [[await state_of(osd, column) for column, osd in enumerate(replica.osds)] for replica in layout.replicas]
 
@@ -190,13 +194,13 @@ class Restore:
     # -- lost files ------------------------------------------------------------------------------------------------------
 
     def lost(self) -> set[int]:
-        """Return the files that have no data since a restore."""
+        """Return the files that have no data since a restore, with removed ones that a snapshot still has."""
         self._lost = set(filter(self._is_lost, self._lost))
         return self._lost
 
     def _is_lost(self, ino: int) -> bool:
-        inode = self._core.raw_state.find_inode(ino)
-        return inode is not None and bool(inode.nlink and inode.flags & LOST)
+        file = placements.find(self._core.journal.store.kv, ino)
+        return file is not None and bool(file.inode.flags & LOST)
 
     async def _find_lost(self) -> None:
         files = self._core.files_at(lambda _placement: True)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.mrc.machine.history import Gap
 from xtreemos.xtreemfs.mrc.machine.model import Inode
-from xtreemos.xtreemfs.protocol.replicas import ColumnState
+from xtreemos.xtreemfs.protocol.replicas import DELETED_KEEP_S, ColumnState
 
 Columns = Sequence[ColumnState]
 
@@ -24,26 +24,60 @@ class Verdict(NamedTuple):
     is_lost: bool = False
 
 
-def judge(inode: Inode, layout: Layout, replicas: Sequence[Columns], forgotten: Gap, *, had_writer: bool) -> Verdict:
-    """Compare a file with the columns of each replica in its layout. `had_writer`: it may have changed without a new epoch.
+def judge(
+    inode: Inode,
+    layout: Layout,
+    replicas: Sequence[Columns],
+    forgotten: Gap,
+    *,
+    had_writer: bool,
+    wiped: Container[str] = (),
+    now_ns: int = 0,
+) -> Verdict:
+    """Compare a file with the columns of each replica in its layout.
 
     A replica with a column of unknown state is left to repair, unless another one was written since the backup.
+
+    Args:
+        inode: as in the backup.
+        layout: as in the backup.
+        replicas: the answers of the object servers.
+        forgotten: the epochs that were given after the backup.
+        had_writer: the file may have changed without a new epoch, and its recorded size may be outdated.
+        wiped: the object servers whose disks were replaced since the file was created.
+        now_ns: the current time.
     """
+    # A file with a writer may have had data although its inode says 0 blocks, and its deletion is not remembered for ever.
+    had_data = inode.blocks > 0 or (had_writer and (inode.size > 0 or now_ns - inode.ctime_ns > DELETED_KEEP_S * 10**9))
 
     def is_removed(columns: Columns) -> bool:
         absent = [one for one in columns if one.state == "absent"]
-        return any(one.layout_version > layout.version for one in absent) or (len(absent) == len(columns) and inode.blocks > 0)
+        return any(one.is_deleted or one.layout_version > layout.version for one in absent) or (
+            had_data and len(absent) == len(columns)
+        )
+
+    def known_of(osd: str, column: int, found: ColumnState) -> ColumnState:
+        may_have_had_bytes = had_writer or layout.column_bytes(inode.size, column)
+        is_gone = osd in wiped and found == ColumnState("absent", layout_version=found.layout_version) and may_have_had_bytes
+        return ColumnState("unknown") if is_gone else found
 
     def news(columns: Columns) -> tuple[int, int]:
         epoch, version = max(one.epoch for one in columns), max(one.layout_version for one in columns)
         return epoch if forgotten[0] < epoch <= forgotten[1] else 0, version if version > layout.version else 0
 
+    told = replicas
+    replicas = [
+        [known_of(osd, column, found) for column, (osd, found) in enumerate(zip(replica.osds, columns, strict=True))]
+        for replica, columns in zip(layout.replicas, told, strict=True)
+    ]
     left = {at: columns for at, columns in enumerate(replicas) if not is_removed(columns)}
-    if not left:
+    is_nowhere = all(one.state == "absent" for at in left for one in told[at])
+    if not left or (is_nowhere and any(one.is_deleted for columns in told for one in columns)):
         return Verdict(is_lost=True)
     known = {at: news(columns) for at, columns in left.items() if all(one.state != "unknown" for one in columns)}
     if not known:
-        return Verdict()
+        # Repair reports a file that went with its disks, and reads fail. An empty file would fail no read.
+        return Verdict(is_lost=is_nowhere and (len(left) < len(replicas) or not inode.size))
     best = max(known, key=lambda at: (known[at], sum(one.length for one in left[at])))
     (epoch, version), columns = known[best], left[best]
     current = {at for at in left if known.get(at, (0, 0)) == known[best]}
