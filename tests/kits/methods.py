@@ -591,6 +591,7 @@ OSD = (
     Row("osd.oldblocks",        "C X C C C C C K +", lambda s: replicas.OldBlocks()),
     Row("osd.judged",           "C X C C C C C K +", lambda s: replicas.Judged("n1", "no boot")),
     Row("osd.proofs",           "C X C C C C C K +", lambda s: replicas.AskProofs("n1")),
+    Row("osd.removed",          "C X C C C C C K +", lambda s: replicas.AskRemoved(())),
     Row("osd.column",           "C X C C C C C K +", lambda s: replicas.AskColumn(s.file, 0)),
     Row("osd.empty",            "C X C C C C C K +", lambda s: repair.OsdEmpty(())),
     Row("osd.heal",             "C X C C C C C K +", lambda s: repair.OsdHeal((), s.rights, s.file, -1, 0, 0), then="EINVAL: no column"),

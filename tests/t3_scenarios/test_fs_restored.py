@@ -159,12 +159,8 @@ def test_files_that_are_newer_than_restored_metadata_are_right_or_fail(encrypt):
         wait_for(lambda: _lost(grid) == 0, "the end of the report")
 
 
-def _health(grid):
-    return ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]
-
-
 @pytest.mark.log_warnings(".")
-def test_a_file_that_had_no_recorded_size_at_the_backup_and_was_replaced_fails_and_needs_no_repair():
+def test_a_file_that_had_no_recorded_size_at_the_backup_and_was_replaced_fails():
     with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2, ahead=True)) as grid:
         here, there = grid.paths
         for name in ("cur", "empty"):

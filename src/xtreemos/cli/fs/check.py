@@ -42,6 +42,7 @@ from xtreemos.xtreemfs.osd.model import DamageRow
 from xtreemos.xtreemfs.protocol import calls, messages
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 from xtreemos.xtreemfs.protocol.repair import NAMED_MAX
+from xtreemos.xtreemfs.protocol.replicas import SNAPSHOTS_STEP, AskRemoved
 from xtreemos.xtreemfs.protocol.standby import Alone
 from xtreemos.xtreemfs.striping import OsdConnections
 
@@ -225,12 +226,15 @@ def reporting() -> Iterator[Report]:
         yield Report(progress)
 
 
-async def check(vo: str | None, *, repair: bool) -> int:
+async def check(vo: str | None, *, repair: bool, adopter: str | None = None) -> int:
     """Check this node's MRC and the columns of its files; return the exit code.
 
     Without `repair` a running MRC is checked as of its last commit, and nobody is disturbed. With it the MRC is stopped meanwhile: programs that
     need it wait, and get errors if that takes long; those that work on what their node holds go on for some seconds. TryLater: another check or repair is under way.
+    `adopter` is the member who gets the volumes that nobody knows.
     """
+    if adopter is not None and not repair:
+        raise UsageError("--adopt needs --repair")
     place = fs_sockets.choose(vo)
     paths = context.node_paths()
     folder = metadata_folder(paths, place.vo, headed_site(paths, place.vo)) / "mrc"
@@ -240,11 +244,13 @@ async def check(vo: str | None, *, repair: bool) -> int:
     with alone(place.run / "fsck.lock", busy), reporting() as report:
         async with Servers(place) as servers:
             _check_kept_here(servers)
+            if adopter is not None:
+                _check_adopter(servers, adopter)
             if repair:
                 await _stand_alone(place)
                 with paused(context.node_paths(), f"mrc.{place.vo}"):
                     text_formats.note(f"the metadata server is stopped while its store is repaired: {MEANWHILE}")
-                    await _offline(folder, servers, report, repair=True)
+                    await _offline(folder, servers, report, repair=True, adopter=adopter)
                 report.begin("starting the metadata server")
                 await _wait_serving(place)
             else:
@@ -267,6 +273,14 @@ def _check_kept_here(servers: Servers) -> None:
         raise TryLater(
             f"the names of {servers.node} are served by {record.node} at present", "this node takes them back within some minutes: try again then"
         )
+
+
+def _check_adopter(servers: Servers, adopter: str) -> None:
+    """UsageError: unknown volumes cannot be given to this user here."""
+    if servers.node not in servers.state.mrcs_at(""):
+        raise UsageError("a head cannot adopt volumes", "run this command on a core node")
+    if adopter not in servers.state.members:
+        raise UsageError(f"the VO has no member {adopter[:64]!r} who is active", "`xos vo members` lists them")
 
 
 async def _stand_alone(place: Place) -> None:
@@ -306,7 +320,7 @@ async def _look_online(folder: Path, servers: Servers, report: Report) -> tuple[
         snapshot.close()
 
 
-async def _offline(folder: Path, servers: Servers, report: Report, *, repair: bool) -> None:
+async def _offline(folder: Path, servers: Servers, report: Report, *, repair: bool, adopter: str | None = None) -> None:
     """Check, and mend, the store of an MRC that does not run."""
     lock = Lock(folder)
     try:
@@ -316,6 +330,8 @@ async def _offline(folder: Path, servers: Servers, report: Report, *, repair: bo
             report.begin("checking the metadata")
             if repair:
                 report.mended = rules.repair(store.kv, report.say, servers.records())
+                if adopter is not None:
+                    _adopt(store.kv, servers, columns, adopter, report)
             else:
                 found = rules.check(store.kv, servers.records())
                 report.store = len(found)
@@ -331,6 +347,14 @@ async def _offline(folder: Path, servers: Servers, report: Report, *, repair: bo
             store.close()
     finally:
         lock.close()
+
+
+def _adopt(kv: Kv, servers: Servers, columns: Columns, owner: str, report: Report) -> None:
+    state = State(kv, schema.unpack64(kv.get(schema.SEQ) or bytes(8)))
+    volumes = {record.id: record for record in servers.state.volumes.values()}
+    for name in objects.adopt(picture.look(kv), state, columns, servers.node, volumes, owner=owner, now_ns=time.time_ns()):
+        print(f"volume {name} is created for {owner}; its files are in its folder lost+found", flush=True)
+        report.mended += 1
 
 
 def _mend(kv: Kv, findings: list[Finding], report: Report) -> list[Finding]:
@@ -353,7 +377,23 @@ async def _cross(kv: Kv, servers: Servers, columns: Columns) -> list[Finding]:
     inos = sorted(objects.suspects(seen, state, columns, mrc, volumes))
     if inos:
         columns = await _with_lengths(servers, columns, inos)
-    return objects.check(seen, state, columns, mrc, volumes)
+    snapshots = tuple((number, place.number) for number, row in seen.volumes.items() for place in row.record.snapshots)
+    removed = {node: await _removed_at(await servers.osd(node), snapshots) for node in columns.rows}
+    return objects.check(seen, state, replace(columns, removed=removed), mrc, volumes)
+
+
+async def _removed_at(peer: Peer, snapshots: tuple[tuple[int, int], ...]) -> set[tuple[int, int]]:
+    """Return the rows (volume, number of a snapshot) that an OSD has seen removed."""
+    found: set[tuple[int, int]] = set()
+    for at in range(0, len(snapshots), SNAPSHOTS_STEP):
+        try:
+            answer = await peer.call("osd.removed", calls.params(AskRemoved(snapshots[at : at + SNAPSHOTS_STEP])))
+        except RemoteError as error:
+            if error.code != "no-such-method":  # of an earlier version
+                raise
+        else:
+            found.update(calls.answer_of(answer, list[tuple[int, int]]))
+    return found.intersection(snapshots)
 
 
 async def list_columns(servers: Servers, report: Report) -> Columns:
@@ -429,9 +469,10 @@ async def _until(ask: Callable[[], Awaitable[Any]]) -> None:
 
 def _verdict(report: Report, *, repair: bool) -> int:
     away = sum(finding.is_away for finding in report.findings)
-    lost = sum(not (finding.mends or finding.is_away) for finding in report.findings)
+    remedies = [finding.remedy for finding in report.findings if finding.remedy]
+    lost = sum(not (finding.mends or finding.is_away or finding.remedy) for finding in report.findings)
     found = report.store + len(report.findings)
-    left = found - lost - away
+    left = found - lost - away - len(remedies)
     if repair and report.mended:
         print(f"{report.mended} problems, repaired")
     if found == 0:
@@ -441,6 +482,8 @@ def _verdict(report: Report, *, repair: bool) -> int:
         text_formats.note(f"{away} findings are files on nodes that have left: they are there again when those join again. Remove them only if a node is gone for good")
     if lost:
         text_formats.note(f"{lost} findings are lost data, which no repair brings back: remove these files, then restore them from a backup")
+    for remedy in dict.fromkeys(remedies):
+        text_formats.note(remedy)
     if left and repair:
         text_formats.note(f"{left} findings could not be settled yet; `xos fs fsck` tells whether they are later")
     elif left:

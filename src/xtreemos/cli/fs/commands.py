@@ -427,6 +427,9 @@ def scrub(
 @app.command()
 def fsck(
     repair: Annotated[bool, typer.Option("--repair", help="Repair the inconsistencies; the metadata server is stopped meanwhile.")] = False,
+    adopt: Annotated[
+        str | None, typer.Option("--adopt", metavar="USER", help="With --repair: give the files of unknown volumes to this member.")
+    ] = None,
     vo: Vo = None,
 ) -> None:
     """Check this node's metadata server against itself and against all object servers (root of a core node or of a head).
@@ -438,7 +441,7 @@ def fsck(
         from xtreemos.cli.fs import check
 
         context.need_root()
-        raise typer.Exit(_run(check.check(vo, repair=repair)))
+        raise typer.Exit(_run(check.check(vo, repair=repair, adopter=adopt)))
 
     context.guarded(work)
 

@@ -16,7 +16,16 @@ from xtreemos.xtreemfs.osd.model import DamageRow
 from xtreemos.xtreemfs.protocol import calls
 from xtreemos.xtreemfs.protocol.messages import FenceRow, OsdData, OsdDelete, OsdFence, OsdRead, OsdStatus, OsdWritten
 from xtreemos.xtreemfs.protocol.repair import Healed, OsdCondemn, OsdEmpty, OsdHeal, OsdPull, Pulled
-from xtreemos.xtreemfs.protocol.replicas import PROOFS_MAX, AskColumn, AskProofs, ColumnState, Judged, OldBlocks
+from xtreemos.xtreemfs.protocol.replicas import (
+    PROOFS_MAX,
+    SNAPSHOTS_STEP,
+    AskColumn,
+    AskProofs,
+    AskRemoved,
+    ColumnState,
+    Judged,
+    OldBlocks,
+)
 from xtreemos.xtreemfs.striping import OsdConnections
 
 CALL_S: Final = 10.0
@@ -85,6 +94,14 @@ class Osds:
     async def proofs(self, osd: str, mrc: str) -> tuple[bytes, ...]:
         """Return the newest capabilities of `mrc` that an OSD has seen; none if its release keeps none. XosError."""
         return calls.answer_of(await self._call_new(osd, "osd.proofs", AskProofs(mrc), []), tuple[bytes, ...])[:PROOFS_MAX]
+
+    async def removed(self, osd: str, snapshots: tuple[tuple[int, int], ...]) -> set[tuple[int, int]]:
+        """Return the rows (volume, number of a snapshot) that an OSD has seen removed; none if its release does not say. XosError."""
+        found: set[tuple[int, int]] = set()
+        for at in range(0, len(snapshots), SNAPSHOTS_STEP):
+            answer = await self._call_new(osd, "osd.removed", AskRemoved(snapshots[at : at + SNAPSHOTS_STEP]), [])
+            found.update(calls.answer_of(answer, list[tuple[int, int]]))
+        return found.intersection(snapshots)
 
     async def column(self, osd: str, ino: int, column: int) -> ColumnState:
         """Return the state of a column; "unknown" if the OSD's release does not say. XosError."""

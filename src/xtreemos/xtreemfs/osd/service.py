@@ -62,7 +62,7 @@ from xtreemos.xtreemfs.protocol.messages import (
     Rights,
 )
 from xtreemos.xtreemfs.protocol.repair import COPIER
-from xtreemos.xtreemfs.protocol.replicas import AskColumn, AskProofs, ColumnState
+from xtreemos.xtreemfs.protocol.replicas import AskColumn, AskProofs, AskRemoved, ColumnState
 from xtreemos.xtreemfs.protocol.replicas import Judged as OsdJudged
 
 log = logging.getLogger(__name__)
@@ -169,6 +169,7 @@ class Service:
             "osd.oldblocks": self._old_blocks,
             "osd.proofs": self._proofs,
             "osd.column": self._column,
+            "osd.removed": self._removed,
             "osd.status": self._status,
         }
         return {name: self._guarded(name, handler) for name, handler in table.items()}
@@ -541,6 +542,11 @@ class Service:
         if site and (record is None or record.site != site):
             raise CapabilityRefused(f"{message.mrc[:64]} is no metadata server of site {site}")
         return self._witness.proofs(message.mrc)
+
+    async def _removed(self, call: ServerCall) -> list[tuple[int, int]]:
+        message, site = message_of(call.params, AskRemoved), self.only_mrc(call.caller, ())
+        found = (row for row in message.snapshots if self._witness.is_removed(*row))
+        return [row for row in found if not site or self.authority.site_of(make_ino(row[0], 1)) == site]
 
     async def _column(self, call: ServerCall) -> ColumnState:
         message = message_of(call.params, AskColumn)

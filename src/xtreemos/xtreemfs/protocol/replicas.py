@@ -92,6 +92,7 @@ class ReplicationFactor(Message, frozen=True, array_like=True):
 
 DELETED_KEEP_S = 86_400
 """How long an OSD remembers deleted files; longer than any capability lives."""
+SNAPSHOTS_STEP = 4096
 PROOFS_MAX = 32
 
 
@@ -99,6 +100,12 @@ class AskProofs(Message, frozen=True, array_like=True):
     """`osd.proofs` (MRC) -> at most `PROOFS_MAX` signed capabilities of this MRC: the newest under which files were changed or deleted."""
 
     mrc: str
+
+
+class AskRemoved(Message, frozen=True, array_like=True):
+    """`osd.removed` (MRC) -> those of these rows (volume, number of a snapshot) that the OSD has seen removed, and refuses to read."""
+
+    snapshots: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SNAPSHOTS_STEP)]
 
 
 class AskColumn(Message, frozen=True, array_like=True):

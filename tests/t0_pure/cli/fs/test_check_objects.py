@@ -268,6 +268,48 @@ def test_columns_of_a_volume_that_nobody_knows_are_told_and_left_alone(world):
     found = look(world, rows)
     assert "nobody knows" in found[0].text
     assert found[0].problem is None
+    assert "--adopt USER" in found[0].remedy
+
+
+def test_an_adopted_volume_gives_its_files_to_a_member(world):
+    rows, ino = whole(world), make_ino(9, 5)
+    for osd in rows:
+        rows[osd] += [there(ino, 0, 5)]
+    other = {8: VolumeRecord(name="b", id=8, mrc="n2", owner="bob")}
+    rows["n1"] += [there(make_ino(8, 5), 0, 5)]
+    assert objects.adopt(picture.look(world.kv), world.state, Columns(rows), "n1", other, owner="bob", now_ns=10**9) == ["recovered-9"]
+    mend(world, look(world, rows, volumes=other))
+    assert look(world, rows, volumes=other) == []
+    assert objects.path_of(ino, picture.look(world.kv), {}) == f"recovered-9:/lost+found/#{ino:x}"
+    assert (world.ino(ino).size, world.state.principal(world.ino(ino).uid)) == (5, ("u", "bob"))
+    assert world.state.cold(ino).layout.osds == {"n1", "n2"}
+    assert world.state.find_volume(9).state == "new", "the server tells the directory"
+
+
+def test_an_empty_file_that_was_deleted_after_the_backup_is_named(world):
+    rows, ino = whole(world), world.make("cur", cred=ALICE).ino
+    assert look(world, rows) == []
+    rows["n2"] += [ColumnRow(ino, 0, "deleted", 0, 0)]
+    (found,) = look(world, rows)
+    assert ":/cur (inode" in found.text
+    assert "deleted or replaced" in found.text
+
+
+@pytest.mark.parametrize(
+    ("witnesses", "since", "silent", "is_removed"),
+    [("n1 n2", {}, (), True), ("n2", {"n1": 200}, (), True), ("n2", {}, (), False), ("n1 n2", {}, ("n3",), False)],
+)
+def test_a_snapshot_that_was_removed_after_the_backup_goes_only_if_all_its_servers_agree(world, witnesses, since, silent, is_removed):
+    volume = ino_of(world) >> 40
+    gone = world.run(do.MakeSnapshot(volume, 77, "gone", 100 * 10**9, nightly=False))
+    world.run(do.MakeSnapshot(volume, 78, "kept", 101 * 10**9, nightly=False))
+    removed = {osd: {(volume, gone.number)} for osd in witnesses.split()}
+    columns = Columns(whole(world), frozenset(silent), since=since, removed=removed)
+    (found,) = objects.check(picture.look(world.kv), world.state, columns, "n1", {})
+    assert ":/.snapshots/gone:" in found.text
+    assert ("--remove" in found.remedy) != is_removed
+    mend(world, [found])
+    assert [row.id for row in world.state.find_volume(volume).record.snapshots] == ([78] if is_removed else [77, 78])
 
 
 def test_files_that_wait_for_their_deletion_are_no_strays(world):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import stat
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,15 +18,27 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.xtreemfs.model import NUMBER_BITS, STORED_BYTES, SUM_BYTES, WIDTH_MAX, Layout, Replica, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import (
+    COPIES_MAX,
+    NUMBER_BITS,
+    STORED_BYTES,
+    SUM_BYTES,
+    WIDTH_MAX,
+    Layout,
+    Replica,
+    VolumePolicy,
+    VolumeRecord,
+    make_ino,
+)
 from xtreemos.xtreemfs.mrc.fsck.picture import Picture, Problem, Repair
 from xtreemos.xtreemfs.mrc.fsck.rows import ask_size
 from xtreemos.xtreemfs.mrc.fsck.rules import find_home
-from xtreemos.xtreemfs.mrc.machine import ahead, history, osd_stores, schema
+from xtreemos.xtreemfs.mrc.machine import ahead, history, osd_stores, past, schema, snapshots
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.copies import strike
 from xtreemos.xtreemfs.mrc.machine.model import LOST, ROOT_NUMBER, Inode
 from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.mrc.machine.volumes import make_volume, principals
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
 LAYOUT_VERSION: Final = 1
@@ -48,6 +61,8 @@ class Columns:
     """(OSD, ino, column) of those in which they have found blocks that do not fit their sums."""
     since: Mapping[str, int] = field(default_factory=dict)
     """OSD -> when its store was made, see `OsdRecord`."""
+    removed: Mapping[str, set[tuple[int, int]]] = field(default_factory=dict)
+    """OSD -> (volume, number) of the snapshots that it has seen removed."""
 
     def by_file(self, *states: str) -> dict[int, dict[int, list[tuple[str, ColumnRow]]]]:
         """Return ino -> column -> (OSD, row) of columns in one of these states ("there" if none is named)."""
@@ -72,6 +87,8 @@ class Finding(msgspec.Struct, frozen=True):
     problem: Problem | None = None
     is_away: bool = False
     """It lies on a node that has left the VO, and is there again when that comes back."""
+    remedy: str = ""
+    """The administrator's next step, if that is neither a repair nor the removal of a file."""
 
 
 def suspects(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Mapping[int, VolumeRecord]) -> set[int]:
@@ -102,6 +119,8 @@ def check(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Mapp
         *_missing(seen, state, columns, volumes),
         *_outlived(seen, state, columns, volumes),
         *_resized(seen, state, columns, volumes),
+        *_removed_snapshots(seen, state, columns),
+        *_of_unknown_volumes(seen, state, columns, volumes),
         *_strays(seen, state, columns, mrc, volumes),
     ]
 
@@ -354,6 +373,66 @@ def path_of(ino: int, seen: Picture, volumes: Mapping[int, VolumeRecord]) -> str
     return f"{volume}:/{'/'.join(reversed(parts))}"
 
 
+# -- snapshots and volumes of another time -----------------------------------------------------------------------------------
+
+
+def _removed_snapshots(seen: Picture, state: State, columns: Columns) -> Iterator[Finding]:
+    """Snapshots that were removed after this store was copied. One is removed again only if no object server may still serve it."""
+    removed = set[tuple[int, int]]().union(*columns.removed.values())
+    holders = {(osd, ino >> NUMBER_BITS) for osd, ino, _column in columns.keys("there")} if removed else set()
+    for volume, number in sorted(removed):
+        row = next((one for one in past.of_volume(state.kv, volume) if one.number == number and not one.going), None)
+        if row is None or not seen.volumes[volume].is_own:
+            continue
+        name, root = seen.volumes[volume].record.name, make_ino(volume, ROOT_NUMBER)
+        text = f"{name}:/.snapshots/{row.name}: this snapshot was removed after the backup of this metadata"
+        older = {osd for osd in columns.rows if (osd, volume) in holders and columns.since.get(osd, 0) <= row.made_ns // 10**9}
+        if columns.silent or any((volume, number) not in columns.removed.get(osd, ()) for osd in older):
+            yield Finding(text, root, remedy="a removed snapshot may be unreadable: remove it again with `xos fs snapshot VOLUME NAME --remove`")
+        else:
+            yield Finding(text, root, "it is removed again", Problem(text, partial(_drop_snapshot, volume=volume, name=row.name)))
+
+
+def _drop_snapshot(state: State, volume: int, name: str) -> None:
+    snapshots.drop(state, do.DropSnapshot(volume, name))
+
+
+def _unknown_volumes(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> dict[int, Places]:
+    """Return the columns of each volume that neither this store nor the directory knows, and that are not about to be deleted."""
+    found: dict[int, Places] = {}
+    for osd, ino, column in columns.keys("there"):
+        number = ino >> NUMBER_BITS
+        if number not in seen.volumes and number not in volumes and osd not in state.garbage(ino):
+            found.setdefault(number, set()).add((osd, ino, column))
+    return found
+
+
+def _of_unknown_volumes(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:
+    """A plain repair leaves them alone: their owner is not known, and another metadata server may be creating the volume."""
+    for number, places in sorted(_unknown_volumes(seen, state, columns, volumes).items()):
+        osds, count = ", ".join(sorted({osd for osd, _ino, _column in places})), len({ino for _osd, ino, _column in places})
+        yield Finding(
+            f"volume {number}, which nobody knows, has {count} file{'s' * (count != 1)} on {osds}",
+            make_ino(number, ROOT_NUMBER),
+            remedy="a volume that was created after the backup is unknown: `xos fs fsck --repair --adopt USER` gives its files to a member",
+        )
+
+
+def adopt(
+    seen: Picture, state: State, columns: Columns, mrc: str, volumes: Mapping[int, VolumeRecord], *, owner: str, now_ns: int
+) -> list[str]:
+    """Create an empty volume for each unknown one, and return their names. `check` then rescues their files into `lost+found`."""
+    names = []
+    for number, places in sorted(_unknown_volumes(seen, state, columns, volumes).items()):
+        copies = max(Counter((ino, column) for _osd, ino, column in places).values())
+        policy = VolumePolicy(copies=min(copies, COPIES_MAX), ahead=True)
+        record = VolumeRecord(name=f"recovered-{number}", id=number, mrc=mrc, owner=owner, created_at=now_ns // 10**9, policy=policy)
+        (uid,) = principals(state, do.Principals((("u", owner),)))
+        make_volume(state, do.MakeVolume(record, 0o700, uid, uid, now_ns))
+        names.append(record.name)
+    return names
+
+
 # -- columns without files -------------------------------------------------------------------------------------------------
 
 
@@ -368,11 +447,9 @@ def _strays(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Ma
         if ino in seen.inodes or ino in seen.past or not set(osds) - set(state.garbage(ino)) or (row is not None and not row.is_own):
             continue  # (columns at places where the layout has none are passed over: a layout may have been changed)
         record = row.record if row is not None else volumes.get(number)
-        if record is None:
-            yield Finding(f"columns of inode {ino:x} on {', '.join(osds)}, of a volume that nobody knows", ino)
-        elif not _is_ours(ino, seen, mrc, volumes):
+        if record is None or not _is_ours(ino, seen, mrc, volumes):
             continue
-        elif record.removed or ino in deleted:
+        if record.removed or ino in deleted:
             why = "its volume is removed" if record.removed else "it was deleted"
             problem = Problem(f"inode {ino:x} is still on {', '.join(osds)}: {why}", _discard(ino, osds))
             yield Finding(problem.text, ino, "its columns are deleted", problem)

@@ -49,7 +49,7 @@ class Reporting:
             stuck=survey.stuck,
             failing=len(failing),
             partial=len(repairing.partial()),
-            lost=len(self._lost_names()),
+            lost=len(self._lost_names()) + len(self._restore.lost_snapshots()),
         )
         reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
         removed_bytes = min(survey.removed_bytes, FILE_BYTES_MAX)
@@ -99,7 +99,12 @@ class Reporting:
                 for ino in placements.files(kv, placement, 0, NAMED_MAX - len(troubles)) if words else ():
                     if ino not in lost:
                         troubles.setdefault(ino, words)
-        return [(path, troubles[ino]) for ino, path in (await self._named(troubles)).items()]
+        snapshots = [
+            (f"{self._core.volumes[volume].name}/.snapshots/{name}", "it was removed after the backup of the metadata, and is unreadable")
+            for volume, name in self._restore.lost_snapshots()
+            if volume in volumes
+        ]
+        return [*snapshots, *((path, troubles[ino]) for ino, path in (await self._named(troubles)).items())][:NAMED_MAX]
 
     async def _named(self, inos: Iterable[int]) -> dict[int, str]:
         core, found = self._core, dict[int, str]()

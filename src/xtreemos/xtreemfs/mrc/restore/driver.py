@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Layout, volume_of
 from xtreemos.xtreemfs.mrc.background import background_tasks
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import history, osd_stores, placements
+from xtreemos.xtreemfs.mrc.machine import history, osd_stores, past, placements
 from xtreemos.xtreemfs.mrc.machine.model import LOST, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
@@ -62,6 +62,8 @@ class Restore:
         self._compared: set[int] = set()
         self._counts = Counter[str]()
         self._lost: set[int] = set()
+        self._removed: set[tuple[int, int]] = set()
+        """Rows (volume, number) of this store's snapshots that an object server has seen removed."""
         self._tasks = background_tasks()
         core.roster.watchers.append(lambda osds: self._unheard.update(set(osds).difference(self._heard)))
         core.compare_by(self)
@@ -99,6 +101,8 @@ class Restore:
                     core.execute(do.Restored(gap))
                     log.warning("this metadata is older than the data on %s, as after a restore; each file is checked", osd)
                     self._forgotten, self._compared = history.read(core.journal.store.kv).forgotten, set()
+            snapshots = tuple((record.id, row.number) for record in core.volumes.values() for row in record.snapshots)
+            self._removed |= await self._probes.removed(osd, snapshots)
             self._heard[osd] = time.monotonic()
             core.roster.beats.note_answer(osd)
             self._backoff.answered(osd)
@@ -197,6 +201,16 @@ class Restore:
         """Return the files that have no data since a restore, with removed ones that a snapshot still has."""
         self._lost = set(filter(self._is_lost, self._lost))
         return self._lost
+
+    def lost_snapshots(self) -> list[tuple[int, str]]:
+        """Return rows (volume, name) of the snapshots that were removed after the backup. fsck removes them again."""
+        kv = self._core.journal.store.kv
+        return [
+            (volume, row.name)
+            for volume, number in sorted(self._removed)
+            for row in past.of_volume(kv, volume)
+            if row.number == number and not row.going and volume in self._core.volumes
+        ]
 
     def _is_lost(self, ino: int) -> bool:
         file = placements.find(self._core.journal.store.kv, ino)
