@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -68,3 +69,20 @@ def lose_power(grid: CutGrid, *servers: Process) -> None:
     for server in servers:
         grid.lose_power(server)
         server.start()
+
+
+def back_up_metadata(grid):
+    """Copy the metadata server's folder; return the function that puts the copy back."""
+    folder = grid.mrc_socket.with_suffix("")
+    copy = folder.with_suffix(".copy")
+    grid.mrc.kill()
+    shutil.copytree(folder, copy)
+    grid.mrc.start()
+
+    def restore():
+        grid.mrc.kill()
+        shutil.rmtree(folder)
+        copy.rename(folder)
+        grid.mrc.start()
+
+    return restore

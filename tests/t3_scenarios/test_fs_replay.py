@@ -14,7 +14,7 @@ import pytest
 
 from instruments.fsgrid import FsGrid, wait_for
 from instruments.fsjepsen.net import CutGrid
-from kits.fsgrid import lose_power, on_mounts, patiently, power_grid
+from kits.fsgrid import back_up_metadata, lose_power, on_mounts, patiently, power_grid
 from kits.membermounts import Groups
 from kits.released import checkout
 from xtreemos.foundation.releases import Release
@@ -285,3 +285,21 @@ def test_standbys_of_an_earlier_release_follow_a_replay_and_take_over(restless):
         grid.mrc.kill()
         wait_for(lambda: record()["node"] != "n1", "the failover", 60)
         assert tree(grid.add_mount().path) == {"d/f": b"12", "d/new": b"2"}
+
+
+@pytest.mark.log_warnings(".")
+def test_a_job_whose_open_file_fails_after_a_restore_has_lost_data_although_no_byte_was_unsent():
+    with FsGrid() as grid, jobs_on(grid, grid.mounts[0], "syncer", "creator", "bystander") as (syncer, creator, bystander):
+        syncer.do("file = appending('old')", "os.write(file, b'one')", "os.fsync(file)")
+        bystander.do("file = appending('other')", "os.write(file, b'one')", "os.fsync(file)")
+        restore = back_up_metadata(grid)
+        creator.do("file = appending('new')", "os.write(file, b'one')", "os.fsync(file)")
+        syncer.do("os.write(file, b'two')", "os.close(os.dup(file))")
+        restore()
+        syncer.begin("os.fsync(file)")
+        assert (syncer.result(), syncer.drain()["name"]) == ("EIO", "old")
+        creator.begin("os.write(file, b'two')")
+        assert creator.result() in {"EIO", "ESTALE"}
+        assert creator.drain()["name"] == "new"
+        bystander.do("os.write(file, b'two')", "os.fsync(file)")
+        assert bystander.drain() == WHOLE

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
-from kits.fsgrid import patiently, sync_mount
+from kits.fsgrid import back_up_metadata, patiently, sync_mount
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
@@ -65,23 +65,6 @@ CHANGED = {
 }
 
 
-def _back_up(grid):
-    """Copy the metadata server's folder; return the function that puts the copy back."""
-    folder = grid.mrc_socket.with_suffix("")
-    copy = folder.with_suffix(".copy")
-    grid.mrc.kill()
-    shutil.copytree(folder, copy)
-    grid.mrc.start()
-
-    def restore():
-        grid.mrc.kill()
-        shutil.rmtree(folder)
-        copy.rename(folder)
-        grid.mrc.start()
-
-    return restore
-
-
 def _read_elsewhere(folder):
     """Take the leases from the writer, so that all is at the servers."""
     return {path.name: patiently(path.read_bytes) for path in folder.iterdir()}
@@ -114,7 +97,7 @@ def test_files_that_are_newer_than_restored_metadata_are_right_or_fail(encrypt):
             (here / name).write_bytes(data)
         assert _read_elsewhere(there) == before
         times = {name: (there / name).stat().st_mtime_ns for name in before}
-        restore = _back_up(grid)
+        restore = back_up_metadata(grid)
 
         expected = {name: new for name, (_old, new) in CHANGED.items()}
         for name, data in expected.items():
@@ -168,7 +151,7 @@ def test_a_file_that_had_no_recorded_size_at_the_backup_and_was_replaced_fails()
         (here / "deleted").write_bytes(OLD)
         _read_elsewhere(there)
         with (here / "cur").open("w") as file:
-            restore = _back_up(grid)
+            restore = back_up_metadata(grid)
             file.write("1\n")
         (here / "t").write_text("2\n")
         (here / "t").rename(here / "cur")
@@ -192,7 +175,7 @@ def test_a_replica_that_was_struck_out_after_the_backup_is_not_read():
         here, there = grid.paths
         (here / "f").write_bytes(OLD)
         _read_elsewhere(there)
-        restore = _back_up(grid)
+        restore = back_up_metadata(grid)
         stale = grid.osds[0]
         stale.stop()
         (here / "f").write_bytes(b"new\n")

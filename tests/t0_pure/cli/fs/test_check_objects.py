@@ -277,7 +277,9 @@ def test_an_adopted_volume_gives_its_files_to_a_member(world):
         rows[osd] += [there(ino, 0, 5)]
     other = {8: VolumeRecord(name="b", id=8, mrc="n2", owner="bob")}
     rows["n1"] += [there(make_ino(8, 5), 0, 5)]
-    assert objects.adopt(picture.look(world.kv), world.state, Columns(rows), "n1", other, owner="bob", now_ns=10**9) == ["recovered-9"]
+    assert objects.adopt(picture.look(world.kv), world.state, Columns(rows), "n1", other, owner="bob", now_ns=10**9) == [
+        "recovered-9"
+    ]
     mend(world, look(world, rows, volumes=other))
     assert look(world, rows, volumes=other) == []
     assert objects.path_of(ino, picture.look(world.kv), {}) == f"recovered-9:/lost+found/#{ino:x}"
@@ -299,7 +301,9 @@ def test_an_empty_file_that_was_deleted_after_the_backup_is_named(world):
     ("witnesses", "since", "silent", "is_removed"),
     [("n1 n2", {}, (), True), ("n2", {"n1": 200}, (), True), ("n2", {}, (), False), ("n1 n2", {}, ("n3",), False)],
 )
-def test_a_snapshot_that_was_removed_after_the_backup_goes_only_if_all_its_servers_agree(world, witnesses, since, silent, is_removed):
+def test_a_snapshot_that_was_removed_after_the_backup_goes_only_if_all_its_servers_agree(
+    world, witnesses, since, silent, is_removed
+):
     volume = ino_of(world) >> 40
     gone = world.run(do.MakeSnapshot(volume, 77, "gone", 100 * 10**9, nightly=False))
     world.run(do.MakeSnapshot(volume, 78, "kept", 101 * 10**9, nightly=False))

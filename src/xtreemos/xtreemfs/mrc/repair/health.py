@@ -100,7 +100,10 @@ class Reporting:
                     if ino not in lost:
                         troubles.setdefault(ino, words)
         snapshots = [
-            (f"{self._core.volumes[volume].name}/.snapshots/{name}", "it was removed after the backup of the metadata, and is unreadable")
+            (
+                f"{self._core.volumes[volume].name}/.snapshots/{name}",
+                "it was removed after the backup of the metadata, and is unreadable",
+            )
             for volume, name in self._restore.lost_snapshots()
             if volume in volumes
         ]
