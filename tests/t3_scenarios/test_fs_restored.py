@@ -7,12 +7,13 @@ import shutil
 
 import pytest
 
-from instruments.fsgrid import FsGrid, ask, wait_for
+from instruments.fsgrid import USER, FsGrid, ask, wait_for
 from kits.fsgrid import back_up_metadata, patiently, sync_mount
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
 from xtreemos.xtreemfs.protocol.health import AskHealth
+from xtreemos.xtreemfs.protocol.snapshots import MakeSnapshot, RemoveSnapshot
 
 pytestmark = pytest.mark.integrity
 
@@ -73,6 +74,15 @@ def _read_elsewhere(folder):
 def _lost(grid):
     """Return how many files the metadata server reports to `xos health` as lost."""
     return ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]["lost"]
+
+
+def _change_snapshot(grid, method, message):
+    async def call():
+        with contextlib.closing(await rpc.connect_unix(grid.mrc_socket)) as peer:
+            actor, *_more = await peer.call("mrc.act", calls.params(messages.Act(f"local:{USER}".encode())))
+            await peer.call(method, calls.params(message(messages.Who(actor), grid.volume, "gone")))
+
+    asyncio.run(call())
 
 
 def _deleted(grid, count):
@@ -167,6 +177,36 @@ def test_a_file_that_had_no_recorded_size_at_the_backup_and_was_replaced_fails()
             (here / "cur").read_bytes()
         assert (here / "empty").read_bytes() == b""
         assert _lost(grid) == 2
+
+
+@pytest.mark.log_warnings(".")
+def test_files_and_snapshots_that_were_removed_after_the_backup_are_lost_and_not_repaired_onto_a_new_disk():
+    with FsGrid(osds=2, policy=VolumePolicy(copies=2)) as grid:
+        (here,), root = grid.paths, messages.Who(0)
+        for name in ("kept", "deleted"):
+            (here / name).write_bytes(OLD)
+        sync_mount(here)
+        _change_snapshot(grid, "mrc.snapshot", MakeSnapshot)
+        restore = back_up_metadata(grid)
+        records = {path: path.read_bytes() for path in grid.directory.glob("volume.*.json")}
+        (here / "deleted").unlink()
+        _change_snapshot(grid, "mrc.rmsnapshot", RemoveSnapshot)
+        grid.mounts[0].stop()
+        wait_for(lambda: _deleted(grid, 1), "the deletion")
+        grid.mrc.kill()
+        grid.osds[0].kill()
+        shutil.rmtree(grid.folder / "disk-n1")
+        for path, record in records.items():
+            path.write_bytes(record)
+        grid.osds[0].start()
+        restore()
+
+        def counts():
+            found = ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(root)))["files"]
+            return {name: count for name, count in found.items() if count}
+
+        wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
+        wait_for(lambda: counts() == {"all": 2, "lost": 2}, "a lost file, a lost snapshot, and no need of repair")
 
 
 @pytest.mark.log_warnings(".")

@@ -246,15 +246,13 @@ class Repairing:
             return found
 
     async def count(self, fleet: Fleet) -> Survey:
-        """Judge all placements by these object servers. The files that a restore has lost lack no replica."""
+        """Judge all placements by these object servers."""
         core, found = self._core, Survey()
         shunned = core.shunned()
         lost = Counter(placements.key_of(core.journal.store.kv, ino) for ino in core.restore.lost())
         async for placement, record in self.placements():
-            found.files += lost[placement.key]
-            if (left := placement.files - lost[placement.key]) > 0:
-                wish = placement.wish or record.policy.copies
-                found.note(placement._replace(files=left), wish, fleet.within(core.zones(record.id)), shunned)
+            wish = placement.wish or record.policy.copies
+            found.note(placement, wish, fleet.within(core.zones(record.id)), shunned, lost[placement.key])
         return found
 
     async def _plan(self) -> None:

@@ -59,12 +59,14 @@ class Survey:
     at: Counter[str] = field(default_factory=Counter)
     """Object server -> the files with a replica there."""
 
-    def note(self, placement: Placement, wish: int, fleet: Fleet, shunned: Container[str]) -> None:
-        """Count the files of a placement. `fleet` is that of their volume."""
-        layout, count, held = placement.layout, placement.files, placement.osds
+    def note(self, placement: Placement, wish: int, fleet: Fleet, shunned: Container[str], lost: int = 0) -> None:
+        """Count the files of a placement. `fleet` is that of their volume; `lost` of them have no data since a restore, and lack nothing."""
+        layout, count, held = placement.layout, placement.files - lost, placement.osds
         width = len(layout.replicas[0].osds)
         readable = sum(all(map(fleet.is_heard, replica.osds)) for replica in layout.replicas)
-        self.files += count
+        self.files += placement.files
+        if count <= 0:
+            return
         self.removed_bytes += placement.removed_bytes * len(layout.replicas)
         self.at.update(dict.fromkeys(held, count))
         self.unreachable += count * (not readable)
