@@ -19,7 +19,7 @@ from xtreemos.foundation.identity.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.formats import NewerFormat
 from xtreemos.node import repairs, spares, start
-from xtreemos.node.backup import core_catalog, core_copy, core_record, core_saving, schedule
+from xtreemos.node.backup import core_backup, core_catalog, core_copy, core_record, schedule
 from xtreemos.node.backup.repository import Repository
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.config import NodeConfig, load_node, save_node
@@ -54,7 +54,7 @@ def repository(tmp_path, paths):
 
 
 def backed_up(paths, repository):
-    core_saving.back_up(paths, "demo", repository, 600, is_named_by_root=True)
+    core_backup.back_up(paths, "demo", repository, 600, is_named_by_root=True)
     restic = Restic(repository, paths.restic_cache)
     return restic, core_catalog.choose(core_catalog.backups_in(restic.snapshots()))
 
@@ -83,11 +83,11 @@ def test_the_copy_has_what_open_databases_have_acknowledged_and_no_data_of_membe
 
 
 def test_the_node_is_backed_up_only_to_a_repository_that_its_root_has_named(paths, repository):
-    assert core_saving.back_up(paths, "demo", repository, 600) == ""
-    assert core_saving.back_up(paths, "demo", repository, 600, is_named_by_root=True)
-    assert core_saving.back_up(paths, "demo", Repository(repository.location, {"RESTIC_PASSWORD": "theirs"}), 600) == ""
-    assert core_saving.back_up(paths, "demo", Repository(f"{repository.location}2", repository.secrets), 600) == ""
-    assert core_saving.back_up(paths, "demo", repository, 600)
+    assert core_backup.back_up(paths, "demo", repository, 600) == ""
+    assert core_backup.back_up(paths, "demo", repository, 600, is_named_by_root=True)
+    assert core_backup.back_up(paths, "demo", Repository(repository.location, {"RESTIC_PASSWORD": "theirs"}), 600) == ""
+    assert core_backup.back_up(paths, "demo", Repository(f"{repository.location}2", repository.secrets), 600) == ""
+    assert core_backup.back_up(paths, "demo", repository, 600)
     assert not (paths.dir / "core-backup").exists()
 
 

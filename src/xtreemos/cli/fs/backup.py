@@ -245,10 +245,10 @@ def _prepare(engine: Restic, location: str, *, is_planned: bool) -> None:
 
 def _back_up_core(paths: NodePaths, vo: str, target: Repository, limit_s: float) -> bool:
     """Back this node up if it is the only core node. Return False after a failure, which must not stop the volumes' backups."""
-    from xtreemos.node.backup import core_saving
+    from xtreemos.node.backup import core_backup
 
     try:
-        made = core_saving.back_up(paths, vo, target, limit_s, is_named_by_root=True)
+        made = core_backup.back_up(paths, vo, target, limit_s, is_named_by_root=True)
     except XosError as error:
         text.note(f"the core node: {error.line()}")
         return False

@@ -13,7 +13,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.backup import access, core_saving, pruning, saving
+from xtreemos.node.backup import access, core_backup, pruning, saving
 from xtreemos.node.backup.restic import Restic
 from xtreemos.node.backup.schedule import Order
 
@@ -28,7 +28,7 @@ def main() -> int:
     errors = []
     try:
         if not plan.volume:  # first, because the volumes can take all day
-            core_saving.back_up(paths, order.vo, plan.repository, plan.limit_s)
+            core_backup.back_up(paths, order.vo, plan.repository, plan.limit_s)
     except XosError as error:
         errors.append(f"the core node: {error.line()}")
     if order.since is None:
