@@ -1,7 +1,7 @@
 """Repairs a node's own damaged files, and keeps a note of each repair until the owner deletes it: the disk may be failing.
 
 Small files come back from `spares`, and the table of uids from its own spare. The job store is begun anew, so the job managers
-take its attempts for lost. The usage store and the file system's servers repair their files themselves.
+take its attempts for lost. So is the usage store. The file system's servers repair their files themselves.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import databases
 from xtreemos.node import spares
 from xtreemos.node.jobs import attempt_store
+from xtreemos.node.usage import store as usage_store
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +39,12 @@ def repair_files(paths: NodePaths, moment: spares.Moment) -> list[str]:
 
 
 def repair_databases(paths: NodePaths) -> None:
-    """Examine the table of uids and the job store, which nobody may have open. Blocks. Raises NewerFormat."""
-    for name, repair in (("accounts.sqlite", accounts.repair), ("jobs.sqlite", _repair_jobs)):
+    """Examine the table of uids, the job store and the usage store, which nobody may have open. Blocks. Raises NewerFormat."""
+    for name, repair in (
+        ("accounts.sqlite", accounts.repair),
+        ("jobs.sqlite", _repair_jobs),
+        (usage_store.FILE, usage_store.repair),
+    ):
         try:
             _log(_noted(paths, filter(None, [repair(paths.private / name)])))
         except (OSError, sqlite3.Error) as error:  # such as a full disk; the file's user reports it if it cannot go on
@@ -48,8 +53,8 @@ def repair_databases(paths: NodePaths) -> None:
 
 def _repair_jobs(path: Path) -> str:
     try:
-        if path.exists():
-            attempt_store.check(path)
+        if path.exists() and (count := attempt_store.check(path)):
+            return f"{path} was damaged: the node has forgotten {count} of its ended attempts"
     except databases.ERRORS as error:
         if not databases.is_damage(error):
             raise

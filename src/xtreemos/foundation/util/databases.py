@@ -1,10 +1,11 @@
-"""Tells a damaged SQLite file from one that is busy or on a full disk, and removes it."""
+"""Tells a damaged SQLite file from one that is busy or on a full disk, and removes it. Keeps checksums of rows."""
 
 from __future__ import annotations
 
 import sqlite3
+import zlib
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 
 class DamagedError(Exception):
@@ -37,6 +38,62 @@ def check(db: sqlite3.Connection) -> None:
     """Run SQLite's own check. Raises one of ERRORS."""
     if (verdict := db.execute("PRAGMA integrity_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(verdict)
+
+
+class Summed(NamedTuple):
+    """A table whose rows have checksums, in the table NAME_sum. `key` and `values` are names of columns.
+
+    Triggers in the file drop the checksum of a row that is written, and triggers of our connection then store the new one.
+    So a row that an earlier release has written merely has none.
+    """
+
+    name: str
+    key: tuple[str, ...]
+    values: tuple[str, ...]
+
+    def key_of(self, row: str) -> str:
+        return " || ' ' || ".join(f"CAST({row}.{column} AS TEXT)" for column in self.key)
+
+    def sum_of(self, row: str) -> str:
+        """A time counts in whole milliseconds, because versions of SQLite print fractions differently."""
+        parts = (f"CAST({row}.{one} * 1000 AS INTEGER)" if one.endswith("_at") else f"{row}.{one}" for one in self.values)
+        return "crc32(CAST(" + " || ',' || ".join(f"quote({part})" for part in parts) + " AS BLOB))"
+
+    def schema(self) -> dict[str, str]:
+        """Return the statements that create the table of checksums and the file's triggers, by their names."""
+        name, sums = self.name, f"{self.name}_sum"
+        found = {sums: f"CREATE TABLE {sums} (key TEXT PRIMARY KEY, crc32 INTEGER NOT NULL) WITHOUT ROWID"}
+        for event, row in (("insert", "NEW"), ("update", "OLD"), ("delete", "OLD")):
+            drop = f"DELETE FROM {sums} WHERE key = {self.key_of(row)}"  # noqa: S608  # our own text
+            found[f"{sums}_{event}"] = f"CREATE TRIGGER {sums}_{event} BEFORE {event} ON {name} BEGIN {drop}; END"
+        return found
+
+
+def _stored_schema(db: sqlite3.Connection, table: Summed) -> dict[str, str]:
+    return dict(db.execute("SELECT name, sql FROM sqlite_master WHERE name LIKE ?", (f"{table.name}_sum%",)))
+
+
+def keep_sums(db: sqlite3.Connection, table: Summed) -> None:
+    """Have this connection store the checksum of each row that it writes. Call it in a transaction. Raises sqlite3.Error."""
+    name = table.name
+    db.create_function("crc32", 1, zlib.crc32, deterministic=True)
+    if not _stored_schema(db, table):
+        for statement in table.schema().values():
+            db.execute(statement)
+    for event in ("insert", "update"):
+        store = f"INSERT OR REPLACE INTO {name}_sum VALUES ({table.key_of('NEW')}, {table.sum_of('NEW')})"  # noqa: S608  # our own text
+        db.execute(f"CREATE TEMP TRIGGER {name}_after_{event} AFTER {event} ON main.{name} BEGIN {store}; END")
+
+
+def changed_rows(db: sqlite3.Connection, table: Summed) -> set[str]:
+    """Return the keys of the rows that differ from their checksums, or are gone. Raises one of ERRORS."""
+    if not (stored := _stored_schema(db, table)):
+        return set()
+    if stored != table.schema():
+        raise DamagedError(f"the schema of the checksums of {table.name} has changed")
+    db.create_function("crc32", 1, zlib.crc32, deterministic=True)
+    actual = f"SELECT {table.key_of('one')}, {table.sum_of('one')} FROM {table.name} AS one"  # noqa: S608  # our own text
+    return {key for key, _crc32 in db.execute(f"SELECT key, crc32 FROM {table.name}_sum EXCEPT {actual}")}  # noqa: S608
 
 
 def remove(path: Path) -> None:

@@ -162,13 +162,33 @@ def _attempt(row: Sequence[Any]) -> Attempt:
     )  # fmt: skip
 
 
-def check(path: Path) -> None:
-    """Raise one of `databases.ERRORS` for damage that would fail the node's start or its later calls. Raises NewerFormat."""
+_SUMMED_META = databases.Summed("meta", ("key",), ("value",))
+_SUMMED_ATTEMPTS = databases.Summed("attempt", ("job", "attempt"), (*_COLUMNS.split(", ")[2:], "manager", "proof", "confinement"))
+
+
+def _drop_changed(db: sqlite3.Connection) -> int:
+    """Delete the changed rows, and return their number. Raises DamagedError if the node or a manager may still need one."""
+    if databases.changed_rows(db, _SUMMED_META):
+        raise databases.DamagedError("a value in the table meta has changed")
+    changed = databases.changed_rows(db, _SUMMED_ATTEMPTS)
+    settled = "DELETE FROM attempt WHERE job = ? AND attempt = ? AND state IN ('ended', 'refused') AND outbox = 0"
+    with db:
+        for key in changed:
+            if not db.execute(settled, str(key).partition(" ")[::2]).rowcount:
+                raise databases.DamagedError(f"the row of attempt {key} has changed")
+    return len(changed)
+
+
+def check(path: Path) -> int:
+    """Delete the settled attempts whose rows have changed on the disk, and return their number.
+
+    Raises one of `databases.ERRORS` for other damage, and NewerFormat.
+    """
     databases.check_header(path)
     with closing(sqlite3.connect(path)) as db:
         databases.check(db)
         if not db.execute("SELECT 1 FROM sqlite_master").fetchone():
-            return
+            return 0
         meta = dict(db.execute("SELECT key, value FROM meta").fetchall())
         if not {"version", "store"} <= meta.keys() or not all(str(meta[key]).isdigit() for key in meta.keys() - {"store"}):
             raise databases.DamagedError("the table meta is incomplete")
@@ -181,6 +201,7 @@ def check(path: Path) -> None:
         columns = _COLUMNS.replace(" vo,", " '',").replace("ancestors", "NULL")  # an older store lacks these
         for row in db.execute(f"SELECT {columns} FROM attempt WHERE state IN ('accepted', 'starting') OR outbox = 1"):  # noqa: S608
             _attempt(row)
+        return _drop_changed(db)
 
 
 def fence_name(vo: str, manager: str) -> str:
@@ -207,6 +228,9 @@ class NodeStore:
                 self._db.execute("PRAGMA synchronous=FULL")
                 with self._writing():
                     self._create(path, vos)
+                    databases.keep_sums(self._db, _SUMMED_META)
+                    databases.keep_sums(self._db, _SUMMED_ATTEMPTS)
+                    self._db.execute("UPDATE meta SET value = value WHERE key NOT IN (SELECT key FROM meta_sum)")
             except sqlite3.Error as error:
                 raise StoreBroken(f"the job store {path} cannot be opened", "look at the disk, then restart the node") from error
             opened.pop_all()

@@ -47,6 +47,20 @@ _PRUNE: Final = "DELETE FROM total WHERE day < (SELECT DISTINCT day FROM total O
 """Counts days with use, so that a clock that is briefly years ahead deletes nothing."""
 
 
+_SUMMED: Final = (
+    databases.Summed("meter", ("one",), ("store", "created_at", "serial", "mark")),
+    databases.Summed("total", ("day", "vo", "user"), ("totals", "serial")),
+)
+
+
+def repair(path: Path) -> str:
+    """Examine a store that nobody has open, and return a line if it was damaged. Raises sqlite3.Error, OSError, NewerFormat."""
+    if not path.exists():
+        return ""
+    with contextlib.closing(UsageStore(path)) as store:
+        return f"{path} was damaged, and is begun anew; its VOs keep the usage that was reported" if store.was_damaged else ""
+
+
 def _totals(blob: bytes) -> Totals:
     return msgspec.msgpack.decode(blob, type=Totals)
 
@@ -56,12 +70,14 @@ class UsageStore:
 
     def __init__(self, path: Path) -> None:
         """Open or create a store. A damaged file is renamed to NAME.damaged, and a new store takes its place."""
+        self.was_damaged = False
         try:
             self._open(path)
         except databases.ERRORS as error:
             if not databases.is_damage(error):
                 raise
             log.warning("%s is damaged (%s); usage is counted in a new file", path, error)
+            self.was_damaged = True
             path.replace(path.with_name(f"{path.name}.damaged"))
             self._open(path)
 
@@ -74,13 +90,21 @@ class UsageStore:
             # A total that a VO has heard of must survive a power cut: the VO would ignore later use until the total is reached again.
             self._db.execute("PRAGMA synchronous = EXTRA")
             self._db.executescript(SCHEMA)
-            with self._db:
-                self._db.execute("INSERT OR IGNORE INTO meter VALUES (1, ?, ?, 0, NULL)", (secrets.token_hex(8), time.time()))
+            if any(databases.changed_rows(self._db, table) for table in _SUMMED):
+                raise databases.DamagedError("a value has changed")
+            with self._db as db:
+                db.execute("BEGIN")
+                for table in _SUMMED:
+                    databases.keep_sums(db, table)
+                    has_no_sum = f"{table.key_of(table.name)} NOT IN (SELECT key FROM {table.name}_sum)"  # noqa: S608  # our own text
+                    db.execute(f"UPDATE {table.name} SET serial = serial WHERE {has_no_sum}")  # noqa: S608
+                if not db.execute("SELECT 1 FROM meter").fetchone():
+                    db.execute("INSERT INTO meter VALUES (1, ?, ?, 0, NULL)", (secrets.token_hex(8), time.time()))
             self._check()
             failed.pop_all()
 
     def _check(self) -> None:
-        """Raise now for damage that would fail every later call. SQLite has no checksums, so the values are decoded too."""
+        """Raise now for damage that would fail every later call. Rows of earlier releases have no checksums, so the values are decoded too."""
         databases.check(self._db)
         self.mark()
         for (blob,) in self._db.execute("SELECT totals FROM total").fetchall():
