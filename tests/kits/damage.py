@@ -33,33 +33,39 @@ UNCHECKED = Fate("stores", "the node starts, but the damage is not noticed")
 OF_NATS = Fate("", "the tests of the fabric's stores damage it")
 _KINDS = {
     RESTORED: """grid.json node/node.json node/reservations.json node/*.secret node/vo/*/*.secret node/owner.key node/fabric/*.pem
-        node/fs/*/mrc/signing.key node/fs/*/standby/*/signing.key node/fs/*/osd/osd-disk.json node/vo/*/attributes.json""",
-    LIMITING: "node/lending.json node/policy.cedar",
-    GRANTING: "node/tags node/balance node/cluster-owners node/folders.json node/vo/*/head-consent.json",
+        node/fs/*/mrc/signing.key node/fs/*/standby/*/signing.key node/fs/*/osd/osd-disk.json node/vo/*/attributes.json
+        node/core-backup.json node/vo/*/former-certificates node/stopped-at node/vo/*/isolated""",
+    LIMITING: "node/lending.json node/policy.cedar node/paused node/pause-at",
+    GRANTING: "node/tags node/balance node/cluster-owners node/folders.json node/vo/*/head-consent.json node/trusts",
     OPTIONAL: """node/grow.json node/fs/*/mrc/group.json node/fs/*/standby/*/group.json node/cluster.json
-        node/vo/*/site/head.secret node/moved.json""",
+        node/vo/*/site/head.secret node/moved.json node/trusts.json""",
     Fate("stores", "rebuilt from its spare copy"): "node/accounts.sqlite*",
-    Fate("stores", "begun anew if it is unreadable"): "node/jobs.sqlite* node/usage.sqlite*",
+    Fate(
+        "stores", "begun anew, or without the ended attempts that have changed; a deletion or an older copy is not noticed"
+    ): "node/jobs.sqlite* node/usage.sqlite*",
     Fate("stores", "copied from another core node, if its pages or its checksum are wrong"): "node/fs/*/mrc/db/*",
     Fate("logs", "copied from the primary"): "node/fs/*/standby/*/db/*",
     Fate("logs", "copied from another core node"): "node/fs/*/mrc/log/*",
     Fate("stores", "copied from the primary"): "node/fs/*/standby/*/log/*",
     Fate("stores", "rebuilt from the columns"): "node/fs/*/osd/marks/*",
     Fate("logs", "copied from another replica"): "node/fs/*/osd/columns/*",
-    Fate("stores", "`xos vo audit --verify` finds a changed entry; `xos health` does not"): """node/vo/*/*.jsonl
+    Fate("stores", "`xos health` names it; an older copy is not noticed"): """node/backups/*/*/*.json node/backups/*/*/*.snapshot
+        node/vo/*/site/backups/*""",
+    Fate("stores", "`xos health` names a broken chain; a missing end is noticed only in xosd's own log"): """node/vo/*/*.jsonl
         node/fs/*/*/audit*.jsonl node/fs/*/standby/*/audit*.jsonl""",
     REWRITTEN: """bin/* node/services.json node/fabric/nats.conf node/ssh/*/* node/vo/*/site/*.pem node/vo/*/site/nats.conf
-        node/fs/*/mrc/lock node/fs/*/standby/*/lock node/fs/*/standby/*/port node/folders.lock node/vo/*/shut""",
-    UNCHECKED: """node/trusts node/trusts.json node/paused node/pause-at node/vo/*/isolated node/vo/*/former-certificates
-        node/audits/*/* node/purge-* node/contact-* node/vo/*/contact-* node/stopped-at node/job-addresses node/jobs/*
-        node/backups/*/*/*.json node/backups/*/*/*.snapshot node/grow/*/*.json node/grow/*/*.snapshot node/images/*""",
+        node/fs/*/mrc/lock node/fs/*/standby/*/lock node/fs/*/standby/*/port node/folders.lock node/vo/*/shut
+        node/contact-* node/vo/*/contact-* node/job-addresses node/vo/*/audit.damaged node/vo/*/audit.accepted""",
+    Fate("stores", "refused if it is needed"): "node/grow/*/*.json node/grow/*/*.snapshot",
+    UNCHECKED: "node/audits/*/* node/purge-* node/jobs/* node/images/*",
     OF_NATS: """node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*
         node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt node/fabric/*/lost/*
         node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt node/vo/*/site/*/lost/*""",
     Fate("", "syslog gets entries again: see test_audit_syslog.py"): "node/vo/*/syslog-cursors.json",
     Fate("", "a damaged spare is written anew: see test_spares.py"): "node/*.spare node/*.damaged node/repairs",
-    Fate("", "not damaged by this test"): """node/fs/*/site-*/* node/roots/* node/scratch/* personal.json node/fs/*/osd/witness.json
-        node/core-backup.json core-backup/* restore.json restore/* restore-trial/* replaced-*/*""",
+    Fate("", "as the same file of a core node"): "node/fs/*/site-*/*",
+    Fate("", "not damaged by this test"): """node/roots/* node/scratch/* personal.json node/fs/*/osd/witness.json
+        core-backup/* restore.json restore/* restore-trial/* replaced-*/*""",
 }
 KINDS = {pattern: fate for fate, patterns in _KINDS.items() for pattern in patterns.split()}
 

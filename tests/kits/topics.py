@@ -115,7 +115,7 @@ async def groups(grid: TopicsGrid, folder: Path, vouch=None, *, are_cores_upgrad
     fabrics, book = [await grid.connect("service", f"core{at}", server=at) for at in range(len(grid.servers))], Book(grid)
     sieves = FilterLauncher(folder / "sieves.sock")
     how = {"are_cores_upgraded": lambda: are_cores_upgraded}
-    services = [LogService(one, grid.topics.public, KeptService(one, book, **how).questions | sieves.questions, **how) for one in fabrics]
+    services = [LogService(one, grid.topics.public, KeptService(one, book, are_cores_upgraded=how["are_cores_upgraded"]).questions | sieves.questions, **how) for one in fabrics]
 
     async def for_sieves(_uid, _refused):
         return "sieve", grid.shown("sieve", rights=OF_SIEVES)

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from kits import nats, stores
+from kits.damage import damage as damage_file
 from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import diskroom, grow, kv, stream
@@ -293,6 +294,75 @@ def test_any_change_is_found_after_an_orderly_stop(tmp_path):
     asyncio.run(claim())
 
 
+def test_a_lone_server_notices_the_loss_of_writes_that_no_survey_has_seen(tmp_path):
+    async def claim():
+        async with NatsGrid(tmp_path) as grid:
+            filled = await Filled(grid).open()
+            await filled.write()
+            await note_ends(filled)
+            grid.kill(0)
+            await filled.server.wait()
+            stores.truncate(block(filled.store, "KV_vo"))
+            await filled.server.start()
+            assert watching.troubles(filled.store.parent) == {"store-lost"}
+
+    asyncio.run(claim())
+
+
+async def note_ends(filled):
+    with contextlib.suppress(XosError):
+        config = filled.server.config
+        await watching.FabricStore(lambda: config, filled.system, None, None)._look(config)
+
+
+def test_a_replica_that_has_lost_an_early_block_does_not_lead_after_a_crash_of_all_servers(tmp_path):
+    async def claim():
+        async with NatsGrid(tmp_path, servers=3) as grid:
+            filled = await damaged(grid, "delete-first-of-bucket")
+            for server in grid.servers[:2]:
+                assert await asyncio.to_thread(gate.check, server.config.store_dir, is_thorough=False) == []
+            for server in grid.servers[:2]:
+                server.signal(9)
+                await server.wait()
+            late = asyncio.create_task(filled.server.start(120))
+            await asyncio.gather(*(server.start(120) for server in grid.servers[:2]))
+
+            async def has_leader():
+                with contextlib.suppress(XosError):
+                    return (await stream.stream_info(filled.fabric, "KV_vo"))["cluster"].get("leader")
+                return False
+
+            await eventually(has_leader, "the two whole servers elect a leader")
+            assert not late.done()
+            await late
+            assert await has_leader() != "n3"
+
+    asyncio.run(claim())
+
+
+@pytest.mark.parametrize("how", ["flip", "truncate", "delete"])
+@pytest.mark.parametrize("name", ["KV_vo.json", "KV_vo.snapshot", "KV_vo.*"])
+def test_a_damaged_backup_is_refused_before_anything_is_restored(tmp_path, name, how):
+    async def claim():
+        async with NatsGrid(tmp_path / "nats") as grid:
+            filled = await Filled(grid).open()
+            await filled.write()
+            folder = await backups.back_up(filled.fabric, tmp_path / "backups", "2026-02-01")
+            assert not grow.damaged_in(folder)
+            for path in list(folder.glob(name)):
+                damage_file(path, how)
+            assert grow.damaged_in(folder) == {"KV_vo"}
+            await stream.api(filled.fabric, "STREAM.DELETE.JOBLOG")
+            await backups.recover(filled.fabric, folder.parent, None)  # the damaged part is not needed
+            for one in ("JOBLOG", "KV_vo"):
+                await stream.api(filled.fabric, f"STREAM.DELETE.{one}")
+            with pytest.raises(NotFound, match="no intact copy of KV_vo"):
+                await backups.recover(filled.fabric, folder.parent, None)
+            assert await stream.stream_names(filled.fabric) == []
+
+    asyncio.run(claim())
+
+
 async def churn(filled, chance):
     """Overwrite, delete, expire and purge for ever."""
     fabric, bucket = filled.fabric, filled.bucket
@@ -338,6 +408,8 @@ def test_a_healthy_store_is_never_taken_for_a_damaged_one(tmp_path, servers):
                 if chance.random() < 0.5:
                     await asyncio.to_thread(gate.check, filled.store, is_thorough=False)
                     await asyncio.sleep(chance.random())
+                if servers == 1:
+                    await note_ends(filled)
                 if chance.random() < 0.2:
                     await filled.server.stop()
                     gate.seal(filled.server.config.config_file)

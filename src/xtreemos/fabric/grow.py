@@ -14,14 +14,19 @@ import json
 import logging
 import os
 import time
-from collections.abc import Collection, Sequence
+import zlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from xtreemos.errors import NotFound
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import ApiError, NoResponders, Unreachable
 from xtreemos.fabric.stream import api, stream_info, stream_names, wait_copies
 from xtreemos.foundation.util import formats
+from xtreemos.foundation.util.atomic_files import write_atomically
 
 CHUNK_BYTES = 128 << 10
 CHUNK_S_MAX = 10.0
@@ -29,6 +34,9 @@ RESTORE_TRY_S = 20.0
 RESTORE_S_MAX = 60.0
 HEARD_S = 1.0
 logger = logging.getLogger(__name__)
+
+AfterStream = Callable[[str], Awaitable[None]]
+"""Is called with the name of each stream of a backup, as soon as the fabric has that stream."""
 
 
 async def backup(fabric: Fabric, folder: Path, without: Collection[str] = ()) -> list[str]:
@@ -39,11 +47,12 @@ async def backup(fabric: Fabric, folder: Path, without: Collection[str] = ()) ->
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     names = [name for name in await stream_names(fabric) if name not in without]
     for name in names:
-        await _backup_one(fabric, name, folder)
+        await _backup_one(fabric, name, folder, names)
     return names
 
 
-async def _backup_one(fabric: Fabric, name: str, folder: Path) -> None:
+async def _backup_one(fabric: Fabric, name: str, folder: Path, names: Sequence[str]) -> None:
+    crc = 0
     inbox = f"{fabric.settings.inbox}.b{os.urandom(8).hex()}"
     chunks = await fabric.listen(inbox)
     try:
@@ -59,26 +68,56 @@ async def _backup_one(fabric: Fabric, name: str, folder: Path) -> None:
                 if not chunk.data:
                     break
                 file.write(chunk.data)
+                crc = zlib.crc32(chunk.data, crc)
             file.flush()
             os.fsync(file.fileno())
     except TimeoutError:
         raise Unreachable(f"the backup of {name} got stuck", "make it again") from None
     finally:
         await chunks.close()
-    (folder / f"{name}.json").write_text(json.dumps({formats.FIELD: formats.FIRST, "config": facts["config"], "state": facts["state"]}))
+    stored = {formats.FIELD: formats.FIRST, "config": facts["config"], "state": facts["state"], "streams": names}
+    write_atomically(folder / f"{name}.json", json.dumps(stored | {"crc32": _checksum(stored, crc)}).encode())
 
 
-async def restore(fabric: Fabric, folder: Path, *, copies: int | None = None, lost: Collection[str] = ()) -> list[str]:
+def _checksum(facts: Mapping[str, Any], snapshot_crc: int) -> int:
+    return zlib.crc32(json.dumps({key: value for key, value in facts.items() if key != "crc32"}).encode(), snapshot_crc)
+
+
+def damaged_in(folder: Path) -> set[str]:
+    """Return the streams of a `backup` whose files are missing or have changed. Releases before 0.6 wrote no checksums. Blocks."""
+    expected, sound = {path.stem for pattern in ("*.json", "*.snapshot") for path in folder.glob(pattern)}, set[str]()
+    for name in names_in(folder):
+        try:
+            facts, crc = msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=dict[str, Any]), 0
+            with (folder / f"{name}.snapshot").open("rb") as file:
+                while chunk := file.read(CHUNK_BYTES):
+                    crc = zlib.crc32(chunk, crc)
+        except (OSError, ValueError) as error:
+            logger.debug("the backup of %s in %s cannot be read: %s", name, folder, error)
+            continue
+        if facts.get("crc32") == _checksum(facts, crc) or not facts.keys() & {"crc32", "streams"}:
+            sound.add(name)
+            expected.update(facts.get("streams", ()))
+    return expected - sound
+
+
+async def restore(fabric: Fabric, folder: Path, *, copies: int | None = None, lost: Collection[str] = (), after: AfterStream | None = None) -> list[str]:
     """Bring back every stream of a `backup` that is not there; returns the names in the folder. May be repeated.
 
     A stream in `lost` is also replaced if it ends before its backup does: its first use has created it anew.
+    Raises NotFound, before anything is restored, if the backup of a stream that is needed is damaged.
     """
     names = names_in(folder)
     present = set(await stream_names(fabric))
-    for name in names:
+    damaged = await asyncio.to_thread(damaged_in, folder)
+    if needed := sorted(name for name in damaged if name not in present or name in lost):
+        raise NotFound(f"the backup in {folder} has no intact copy of {', '.join(needed)}", "take an earlier one, with --day")
+    for name in (one for one in names if one not in damaged):
         facts = formats.from_json(folder / f"{name}.json", (folder / f"{name}.json").read_bytes(), dict[str, Any])
         if name not in present or (name in lost and await _last_seq(fabric, name) < int(facts["state"]["last_seq"])):
             await _restore_patiently(fabric, name, folder, facts, copies)
+        if after is not None:
+            await after(name)
     return names
 
 
@@ -144,12 +183,12 @@ def _check(answer: bytes, name: str) -> None:
         )
 
 
-async def restore_grown(fabrics: Sequence[tuple[Fabric, Path]], *, copies: int = 3, timeout_s: float = 60, lost: Collection[str] = ()) -> None:
+async def restore_grown(fabrics: Sequence[tuple[Fabric, Path]], *, copies: int = 3, timeout_s: float = 60, lost: Collection[str] = (), after: AfterStream | None = None) -> None:
     """After the restart as a cluster: restore the backup of each account and wait until every stream has all its copies."""
     deadline_s = time.monotonic() + timeout_s
     for fabric, folder in fabrics:
         await _wait_cluster(fabric, copies, deadline_s)
-        await restore(fabric, folder, copies=copies, lost=lost)
+        await restore(fabric, folder, copies=copies, lost=lost, after=after)
         await scale_streams(fabric, copies, timeout_s=max(1.0, deadline_s - time.monotonic()))
 
 

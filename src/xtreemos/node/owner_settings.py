@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from xtreemos.errors import UsageError
 from xtreemos.foundation.linux.machine_facts import read_tags
 from xtreemos.foundation.paths import NodePaths, below
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import remove_with_spare, write_atomically
 from xtreemos.node.moves.policies import OWN, USUAL, Policy
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def set_paused(paths: NodePaths, *, paused: bool) -> None:
     if paused:
         write_atomically(paths.private / "paused", b"")
     else:
-        (paths.private / "paused").unlink(missing_ok=True)
+        remove_with_spare(paths.private / "paused")
 
 
 def pause_at(paths: NodePaths) -> float:
@@ -43,7 +43,7 @@ def set_pause_at(paths: NodePaths, at: float) -> None:
     if at:
         write_atomically(paths.private / "pause-at", f"{at:.0f}\n".encode())
     else:
-        (paths.private / "pause-at").unlink(missing_ok=True)
+        remove_with_spare(paths.private / "pause-at")
 
 
 def policy_name(paths: NodePaths) -> str:

@@ -26,13 +26,14 @@ from cryptography.hazmat.primitives import serialization
 from xtreemos.errors import XosError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
+from xtreemos.foundation.util.atomic_files import SPARE_SUFFIX as SUFFIX
 from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.node.config import load_node
 from xtreemos.node.vo.runtime import load_credential
 from xtreemos.vo.pki import authority_keys
 
 log = logging.getLogger(__name__)
 
-SUFFIX: Final = ".spare"
 SIGNING_KEY_BYTES: Final = 32
 Fault = Literal["had changed on the disk", "was missing", "was truncated", "was unreadable", "was deleted"]
 
@@ -68,6 +69,8 @@ LIMITS: Final = Kind(Moment.COLD_START, is_edited=True, is_permission=True)
 """Without the file the node admits more, so a deletion that no daemon has seen is undone."""
 GRANTS: Final = Kind(None, is_edited=True, is_permission=True)
 """The file may admit more, so every deletion holds. The owner is told of one that no daemon has seen."""
+MARK: Final = Kind(Moment.COLD_START)
+"""The file is empty, and only xosd makes and removes it."""
 CONSENT: Final = Kind(None, is_permission=True)
 
 
@@ -96,11 +99,13 @@ FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     "fs/*/osd/osd-disk.json": (KEY, _json),
     **{f"{server}/signing.key": (KEY, _signing_key) for server in _SERVERS},
     **{f"{server}/group.json": (OPTIONAL_RECORD, _json) for server in _SERVERS},
-    **dict.fromkeys(("reservations.json", "vo/*/attributes.json"), (RECORD, _json)),
-    **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
+    **dict.fromkeys(("reservations.json", "vo/*/attributes.json", "core-backup.json"), (RECORD, _json)),
+    **dict.fromkeys(("vo/*/former-certificates", "stopped-at"), (RECORD, _words)),
+    "vo/*/isolated": (MARK, _words),
+    **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "trusts.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
     "vo/*/head-consent.json": (CONSENT, _json),
-    **dict.fromkeys(("policy.cedar", "lending.json"), (LIMITS, _words)),
-    **dict.fromkeys(("tags", "balance", "cluster-owners", "folders.json"), (GRANTS, _words)),
+    **dict.fromkeys(("policy.cedar", "lending.json", "paused", "pause-at"), (LIMITS, _words)),
+    **dict.fromkeys(("tags", "balance", "cluster-owners", "folders.json", "trusts"), (GRANTS, _words)),
 }
 """The files by their pattern below `node`, each with a reader that raises for damage. `grid.json` is one folder higher than its spare."""
 
@@ -181,6 +186,17 @@ def _listed(paths: NodePaths) -> Iterator[tuple[Path, Path, Kind, Callable[[Path
             continue
         for spare in sorted({*paths.private.glob(pattern + SUFFIX), *map(spare_of, paths.private.glob(pattern))}):
             yield spare.with_suffix(""), spare, kind, reader
+    for path in _names_of_further_disks(paths):  # by now, node.json is repaired
+        yield path, spare_of(path), KEY, _json
+
+
+def _names_of_further_disks(paths: NodePaths) -> list[Path]:
+    try:
+        config = load_node(paths)
+    except (XosError, OSError) as error:
+        log.debug("the node's further disks are not known: %s", error)
+        return []
+    return [Path(disk, vo, "osd-disk.json") for disk in config.disks for vo in config.vos]
 
 
 def _examine(path: Path, spare_path: Path, kind: Kind, reader: Callable[[Path], object], moment: Moment) -> Fault | None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import struct
 
 import pytest
+from msgspec.structs import replace
 
-from xtreemos.fabric.store import blocks, damage, gate, highwayhash, ledger, replicas
+from xtreemos.fabric.store import blocks, damage, deletion, gate, highwayhash, ledger, replicas, rules
 from xtreemos.fabric.store.replicas import Replica, StreamId
 
 TTL = b"NATS/1.0\r\nNats-TTL: 1s\r\n\r\n"
@@ -162,14 +164,40 @@ def test_a_lone_server_sets_aside_only_the_streams_that_depend_on_the_damaged_on
     assert {path.name for path in damage.newest_aside(tmp_path).glob("A/streams/*")} == lost
 
 
-@pytest.mark.parametrize(("gone", "lost"), [({"LOG1"}, {"LOG1"}), ({"KEPT_a"}, set()), (ALL, set())])
-def test_a_vanished_stream_is_lost_unless_it_may_have_been_deleted(tmp_path, gone, lost):
+@pytest.mark.parametrize(("gone", "lost"), [("LOG1", {"LOG1"}), ("KEPT_a", {"KEPT_a", "KEPT_b", "KV_kept"}), ("", ALL)])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_vanished_stream_or_account_is_lost_unless_it_was_deleted(tmp_path, gone, lost, is_deleted):
     streams, store = {one: Stream(tmp_path, one) for one in ALL}, tmp_path / "alone"
     assert gate.admit(store)
-    for name in gone:
-        shutil.rmtree(streams[name].folder)
+
+    async def remove():
+        async with deletion.announced(tmp_path, "A" if is_deleted else "B", gone):
+            shutil.rmtree(streams[gone].folder if gone else store / "jetstream/A")
+            assert bool(gate.check(store, is_thorough=False)) != is_deleted
+
+    asyncio.run(remove())
     assert gate.admit(store)
-    assert damage.lost_streams(tmp_path) == lost
+    assert damage.lost_streams(tmp_path) == (set() if is_deleted else lost)
+
+
+def test_a_store_that_was_moved_away_as_a_whole_begins_empty(bucket):
+    shutil.rmtree(bucket.store)
+    assert gate.admit(bucket.store)
+    assert not damage.lost_streams(bucket.store.parent)
+
+
+def test_the_loss_of_writes_that_the_server_has_reported_since_the_last_survey_is_found(bucket):
+    ledger.save_ends(bucket.store, {"A/streams/KV_vo": 6})
+    assert gate.admit(bucket.store)
+    assert damage.lost_streams(bucket.store.parent) == {"KV_vo"}
+    assert not ledger.load_ends(bucket.store)
+
+
+@pytest.mark.parametrize(("index", "is_suspect"), [(1, True), (2, False)])
+def test_a_replica_of_the_registry_without_an_early_block_is_suspect(bucket, index, is_suspect):
+    before = ledger.load(bucket.store).logs
+    now = {name: replace(row, blocks={3 - index: row.blocks[3 - index]}) for name, row in before.items()}
+    assert rules.may_lack_keys(before, now) == is_suspect
 
 
 def compared(*looks):

@@ -9,14 +9,17 @@ import shutil
 import sqlite3
 from fnmatch import fnmatch
 
+import msgspec
 import pytest
 
 from kits.damage import DAMAGES, GRANTING, IS_SHORT, KINDS, LIMITING, OPTIONAL, RESTORED, damage, flip, listed_for_nodes
+from xtreemos.aem.detached.model import Cause, Ended
 from xtreemos.errors import UsageError
 from xtreemos.foundation.identity.accounts import AccountMapping, Accounts
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.formats import NewerFormat
-from xtreemos.node import repairs, spares, start
+from xtreemos.node import owner_settings, repairs, spares, start
+from xtreemos.node.config import load_node, save_node
 from xtreemos.node.jobs.attempt_store import NodeStore, Offer
 from xtreemos.node.spares import Moment
 from xtreemos.node.usage.store import UsageStore
@@ -216,6 +219,72 @@ def test_a_changed_offer_of_a_local_account_is_withdrawn(paths):
     assert [one.user for one in numbers(paths)[2]] == ["zoe"]
 
 
+def change(path, old, new):
+    """Change a value as a disk does."""
+    assert old in path.read_bytes()
+    path.write_bytes(path.read_bytes().replace(old, new))
+
+
+def jobs_of(paths):
+    with contextlib.closing(NodeStore(paths.private / "jobs.sqlite")) as store:
+        return store.fence("x"), [one for job, _attempt in sorted(store.keys_of("x")) for one in store.get("x", job)]
+
+
+@pytest.mark.usefixtures("older")
+@pytest.mark.parametrize(
+    ("old", "new", "left"), [(b"status", b"statur", ["jzoe"]), (b"record", b"recore", []), (b"fence.x9", b"fence.x8", [])]
+)
+def test_a_changed_value_in_the_job_store_is_reported_and_never_used(paths, old, new, left):
+    with contextlib.closing(NodeStore(paths.private / "jobs.sqlite")) as store:
+        store.ended([Ended("jbob", 1, Cause.EXITED, "", {"status": 1})], 1.5)
+        store.acknowledge("x", [("jbob", 1)])
+    change(paths.private / "jobs.sqlite", old, new)
+    for _ in range(2):
+        repairs.repair_databases(paths)
+    assert len(repairs.notes_of(paths).read_text().splitlines()) == 1
+    assert [one.job for one in jobs_of(paths)[1]] == left
+
+
+@pytest.mark.usefixtures("older")
+def test_a_changed_value_in_the_usage_store_is_reported(paths):
+    with contextlib.closing(sqlite3.connect(paths.private / "usage.sqlite")) as db:
+        (name,) = db.execute("SELECT store FROM meter").fetchone()
+    change(paths.private / "usage.sqlite", name.encode(), name[::-1].encode())
+    repairs.repair_databases(paths)
+    assert "usage.sqlite was damaged" in repairs.notes_of(paths).read_text()
+
+
+@pytest.mark.usefixtures("older")
+def test_the_writes_of_a_release_without_checksums_are_no_damage(paths):
+    with contextlib.closing(sqlite3.connect(paths.private / "jobs.sqlite")) as db:
+        db.executescript(
+            """UPDATE attempt SET state = 'starting' WHERE job = 'jbob'; DELETE FROM attempt WHERE job = 'jzoe';
+            INSERT OR REPLACE INTO meta VALUES ('fence.x', '10')"""
+        )
+    repairs.repair_databases(paths)
+    assert not repairs.notes_of(paths).exists()
+
+
+def test_a_pause_returns_unless_the_owner_has_ended_it(paths):
+    (paths.private / "paused").unlink()
+    repairs.repair_files(paths, Moment.COLD_START)
+    assert owner_settings.is_paused(paths)
+    owner_settings.set_paused(paths, paused=False)  # the power fails right afterwards
+    repairs.repair_files(paths, Moment.COLD_START)
+    assert not owner_settings.is_paused(paths)
+
+
+@pytest.mark.parametrize("how", ["flip", "truncate", "delete"])
+def test_the_name_of_a_further_disk_is_restored(paths, tmp_path, how):
+    (name := tmp_path / "disk/x/osd-disk.json").parent.mkdir(parents=True)
+    name.write_text('{"disk": "0123456789"}')
+    save_node(paths, msgspec.structs.replace(load_node(paths), vos=["x"], disks=[str(tmp_path / "disk")]))
+    assert repairs.repair_files(paths, Moment.RUNNING) == []
+    damage(name, how)
+    assert len(repairs.repair_files(paths, Moment.COLD_START)) == 1
+    assert name.read_text() == '{"disk": "0123456789"}'
+
+
 @pytest.mark.soak(case="damage")
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("older")
@@ -223,7 +292,7 @@ def test_a_changed_offer_of_a_local_account_is_withdrawn(paths):
 def test_no_flipped_bit_in_a_database_changes_a_uid_or_stops_the_node(paths, name):
     before, path = numbers(paths)[:2], paths.private / name
     sound = {one: one.read_bytes() for one in paths.private.glob("*.sqlite*")}
-    failures = {}
+    failures, jobs = {}, jobs_of(paths)
     for at in [at for at, byte in enumerate(sound[path]) if byte or at < 100][:: 29 if IS_SHORT else 1]:
         for one in list(paths.private.glob("*.sqlite*")):
             one.unlink()
@@ -233,6 +302,7 @@ def test_no_flipped_bit_in_a_database_changes_a_uid_or_stops_the_node(paths, nam
         try:
             repairs.repair_databases(paths)
             assert numbers(paths)[:2] == before
+            assert jobs_of(paths) in (jobs, (0, []))
             check_usable(paths)
         except NewerFormat:
             assert at == 63 or name == "jobs.sqlite", "only the format's number looks like a newer one"

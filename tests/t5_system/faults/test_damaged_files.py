@@ -1,4 +1,4 @@
-"""One of three core nodes loses power, and its files are damaged before it starts again. `kits/damage.py` has the kinds."""
+"""One of three core nodes or heads loses power, and its files are damaged before it starts again. `kits/damage.py` has the kinds."""
 
 from __future__ import annotations
 
@@ -14,21 +14,27 @@ import pytest
 
 from kits.damage import DAMAGES, IS_SHORT, KINDS, damage
 from kits.grid import LABS, Grid, own_lab, until
+from kits.sites import wait_on_fabric
 
 pytestmark = [pytest.mark.soak(case="damage"), pytest.mark.integrity, pytest.mark.timeout(600)]
 
 VICTIM = "n2"
 NODE = "/var/lib/xtreemos/node"
 ROUNDS = [("stores", "flip"), ("logs", "truncate")] if IS_SHORT else list(itertools.product(("stores", "logs"), DAMAGES))
+AUDIT, BACKUP = "an audit log was changed", "backup of members and jobs is damaged"
+NAMED = {("stores", "flip"): (AUDIT, BACKUP), ("stores", "truncate"): (BACKUP,), ("stores", "delete"): (BACKUP,)}
+"""The first round leaves xosd's audit log in contradiction to the VO's note, which is reported only once."""
+DISK = "/var/lib/xtreemos/further"
 POLICY = "".join(f'forbid (principal == User::"{name}", action, resource);\n' for name in ("nobody", "none", "bob"))
 OWNERS_FILES = f"""set -e
 echo '{POLICY}' > {NODE}/policy.cedar; echo big ssd > {NODE}/tags
-xos up --guests freeze; xos folder add /srv --to demo; xos vo backup demo
+mkdir {DISK}; xos up --guests freeze --disk {DISK}; xos folder add /srv --to demo
 """
 
 
 def group_of(name: str) -> tuple[str, str]:
     """Return the group of a node's file, and its pattern. Damage to a database would hide damage to its log."""
+    name = re.sub(r"^further/([^/]+)/", r"node/fs/\1/osd/", re.sub(r"^(node/fs/[^/]+)/site-[^/]+/", r"\1/", name))
     patterns = [pattern for pattern in KINDS if fnmatch(name, pattern)]
     assert patterns or Path(name).name.startswith("."), f"{name} is not in the table of formats"
     if not patterns or not all(KINDS[pattern].group for pattern in patterns):
@@ -40,17 +46,23 @@ def group_of(name: str) -> tuple[str, str]:
 class Trial:
     """The lab, with everything that it has acknowledged."""
 
-    def __init__(self, grid: Grid, older: Path) -> None:
+    def __init__(self, grid: Grid, older: Path, *, is_head: bool) -> None:
         self.grid, self.older = grid, older
+        self.others = ["n3", "n4"] if is_head else ["n1", "n3"]
         self.state = LABS / grid.name / "nodes" / VICTIM / "state"
         self.sums = ""
         self.members = ["alice", "bob"]
         self.revoked: list[str] = []
         self._numbers = itertools.count(99, -1)
         self.root(OWNERS_FILES)
-        grid.out("for v in v1 v2 v3 v4 v5 v6; do xos fs mkvol $v; done")
-        self.volume = next(row.split()[0] for row in grid.out("xos fs volumes").splitlines() if re.match(rf"v\d .* {VICTIM} ", row))
+        until((self.state / "further/demo/osd-disk.json").exists, "the object server uses the further disk", 60)
+        self.volume = next(name for number in range(30) if self._is_served_by_victim(name := f"v{number}", is_head=is_head))
         self.wait_healthy()
+
+    def _is_served_by_victim(self, volume: str, *, is_head: bool) -> bool:
+        create = f"xos fs mkvol {volume} {'--site s1' * is_head}; xos fs quota {volume}"
+        until(lambda: not self.grid.sh(create).returncode, "the metadata servers have started", 60)
+        return bool(re.search(rf"^{volume} .*\b{VICTIM}\b", self.grid.out("xos fs volumes"), re.MULTILINE))
 
     def root(self, script: str, node: str = VICTIM) -> str:
         return self.grid.out(script, user=None, node=node, timeout_s=180)
@@ -75,6 +87,7 @@ class Trial:
         self.revoked.append(json.loads(self.grid.out("xos whoami --json", user="bob"))["sid"])
         self.grid.out(f"xos vo revoke {self.revoked[-1]}")
         self.grid.sh("xos logout", user="bob")
+        self.root("xos vo backup demo")
 
     def uids(self) -> str:
         return self.root(f"for name in {' '.join(self.members)}; do id -u $name.demo; done")
@@ -87,11 +100,9 @@ class Trial:
                 shutil.copy2(path, self.older / name)
 
     def damage(self, group: str, how: str) -> set[str]:
-        """Return the patterns of the files that were changed."""
+        """Return the names of the files that were changed."""
         named = {str(path.relative_to(self.state)): path for path in self.files()}
-        return {
-            group_of(name)[1] for name, path in named.items() if group_of(name)[0] == group and damage(path, how, self.older / name)
-        }
+        return {name for name, path in named.items() if group_of(name)[0] == group and damage(path, how, self.older / name)}
 
     def problems(self) -> list[dict]:
         done = self.grid.sh("xos health --json", user=None, node=VICTIM)
@@ -108,6 +119,12 @@ class Trial:
                 seen.add((text, remedy))
                 if remedy.startswith(f"read {NODE}/repairs there"):
                     print(self.root(f"cat {NODE}/repairs; rm {NODE}/repairs"))
+                if "xos vo backup VO" in remedy:
+                    self.root("xos vo backup demo")
+            if (findings := self.state / "node/vo/demo/audit.damaged").exists() and any(
+                findings.name in one for _text, one in seen
+            ):
+                print(findings.rename(findings.with_suffix(".accepted")).read_text())
             return not problems
 
         until(is_healthy, "the VO is healthy", 150)
@@ -116,14 +133,23 @@ class Trial:
         self.grid.out("sha256sum --check --quiet", node=node, stdin=self.sums.encode(), timeout_s=180)
 
 
-@pytest.fixture(scope="module")
-def trial(tmp_path_factory):
-    with own_lab(f"t5-{os.getpid()}-damage", "--nodes", "3", "--core", "3", timeout_s=240) as grid:
-        yield Trial(grid, tmp_path_factory.mktemp("older"))
+@pytest.fixture(scope="module", params=["core", "head"])
+def trial(request, tmp_path_factory):
+    is_head = request.param == "head"
+    with own_lab(
+        f"t5-{os.getpid()}-damage", *("--nodes 4 --core 1" if is_head else "--nodes 3 --core 3").split(), timeout_s=300
+    ) as grid:
+        if is_head:
+            for head in ("n2", "n3", "n4"):
+                grid.out("xos site allow s1", node=head, user=None)
+            grid.out("xos site create s1", timeout_s=150)
+            for head in ("n2", "n3", "n4"):
+                wait_on_fabric(grid, head, "s1")
+        yield Trial(grid, tmp_path_factory.mktemp("older"), is_head=is_head)
 
 
 @pytest.mark.parametrize(("group", "how"), ROUNDS)
-def test_a_damaged_core_node_heals_and_nothing_is_lost(trial, group, how):
+def test_a_damaged_node_heals_and_nothing_is_lost(trial, group, how):
     grid = trial.grid
     if (group, how) == ("logs", "older"):  # a restart would begin new segments
         trial.work()
@@ -138,12 +164,16 @@ def test_a_damaged_core_node_heals_and_nothing_is_lost(trial, group, how):
     uids = trial.uids()
     trial.root("xos up")  # as xosd does every few seconds, this gives each new file its spare copy
     grid.lab("kill", VICTIM)
-    print("damaged:", *sorted(damaged := trial.damage(group, how)))
-    assert any("/mrc/" in pattern for pattern in damaged)
+    damaged = trial.damage(group, how)
+    print("damaged:", len(damaged), "files;", *sorted({group_of(name)[1] for name in damaged}))
+    assert any("/mrc/" in name for name in damaged)
+    assert (group, how) not in (("stores", "flip"), ("stores", "delete")) or any(name.startswith("further/") for name in damaged)
     grid.lab("start", VICTIM, timeout_s=240)
 
     if (trial.state / "node/repairs").exists():
         until(lambda: any("were repaired" in one["text"] for one in trial.problems()), "`xos health` reports the repairs", 60)
+    for words in NAMED.get((group, how), ()):
+        until(lambda words=words: any(words in one["text"] for one in trial.problems()), f"`xos health` says: {words}", 90)
     trial.wait_healthy()
     trial.check_files(VICTIM)
     print(grid.sh("xos fs scrub", user=None, node=VICTIM).stdout.decode())
@@ -157,9 +187,10 @@ def test_a_damaged_core_node_heals_and_nothing_is_lost(trial, group, how):
     assert not [sid for sid in trial.revoked if sid in sessions]
 
 
-@pytest.mark.parametrize("other", ["n1"] if IS_SHORT else ["n1", "n3"])
-def test_the_healed_node_stands_in_for_another(trial, other):
+@pytest.mark.parametrize("index", [0] if IS_SHORT else [0, 1])
+def test_the_healed_node_stands_in_for_another(trial, index):
     """Now its replicas and its copy of the other node's metadata are needed."""
+    other = trial.others[index]
     trial.work()
     trial.wait_healthy()
     trial.grid.lab("kill", other)

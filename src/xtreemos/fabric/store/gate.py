@@ -25,6 +25,8 @@ from xtreemos.fabric.store.survey import Finding, survey
 
 HELD_LOOK_S: Final = 0.5
 NAMED_MAX: Final = 3
+LATE_S: Final = 15.0
+"""A replica that may lack keys starts so much later, so that the other two elect their leaders among themselves."""
 
 
 def store_of(config_file: Path) -> Path | None:
@@ -46,7 +48,7 @@ def check(store: Path, *, is_thorough: bool, seals: bool = False) -> list[Findin
 
 def _check(store: Path, *, is_thorough: bool, seals: bool = False) -> list[Finding]:
     before = ledger.load(store)
-    after, found = survey(store, before, is_thorough=is_thorough)
+    after, found = survey(store, before, {} if before.is_sealed else ledger.load_ends(store), is_thorough=is_thorough)
     if found and before.is_sealed:
         return found  # the next survey must find it again
     try:
@@ -76,8 +78,21 @@ def admit(store: Path) -> bool:
                 damage.hold(store, describe(found))
                 return False
             _say(f"the damaged streams are set aside in {_set_streams_aside(store, found)}")
+        ledger.ends_path(store).unlink(missing_ok=True)  # a restore may shorten the streams
         damage.reserve_lost(store.parent)
         return True
+
+
+def _wait_for_admission(config_file: Path) -> None:
+    while store := store_of(config_file):
+        before = ledger.load(store)
+        if not admit(store):
+            time.sleep(HELD_LOOK_S)  # xosd or the operator moves the store away
+            continue
+        if store.name != damage.LONE_STORE and rules.may_lack_keys(before.logs, ledger.load(store).logs):
+            _say(f"the store {store} may lack records, so its server starts in {LATE_S:.0f} s")
+            time.sleep(LATE_S)
+        return
 
 
 def _set_streams_aside(store: Path, found: Sequence[Finding]) -> Path:
@@ -103,8 +118,7 @@ def main(mode: str, *words: str) -> None:
     """See the module."""
     config_file = Path(words[-1])
     if mode == "start":
-        while (store := store_of(config_file)) and not admit(store):
-            time.sleep(HELD_LOOK_S)  # xosd or the operator moves the store away
+        _wait_for_admission(config_file)
         os.execv(words[0], words)  # noqa: S606  # no shell wanted
     elif store := store_of(config_file):
         os.nice(10)

@@ -6,6 +6,7 @@ The ledger lies beside the store. Without a readable one, a survey has only the 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -59,6 +60,24 @@ def load(store: Path) -> Ledger:
         return msgspec.msgpack.decode(zlib.decompress(path_of(store).read_bytes()), type=Ledger)
     except (OSError, zlib.error, msgspec.DecodeError):
         return Ledger()
+
+
+def ends_path(store: Path) -> Path:
+    """Return the file with the last sequences that a running lone server has reported, which are more recent than the ledger."""
+    return store.with_name(f"{store.name}-ends.ledger")
+
+
+def load_ends(store: Path) -> dict[str, int]:
+    """Return the last sequences by the streams' folders; none if that file is missing or damaged itself."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(ends_path(store).read_bytes()), type=dict[str, int])
+    except (OSError, zlib.error, msgspec.DecodeError):
+        return {}
+
+
+def save_ends(store: Path, ends: Mapping[str, int]) -> None:
+    """Replace the last sequences. Raises OSError."""
+    write_atomically(ends_path(store), zlib.compress(msgspec.msgpack.encode(ends), 1))
 
 
 def save(store: Path, ledger: Ledger) -> None:

@@ -98,6 +98,17 @@ def changed_files(before: Log, now: Log) -> Iterator[str]:
     yield from (name for name, crc in before.others.items() if now.others.get(name) != crc)
 
 
+def may_lack_keys(before: Mapping[str, Log], now: Mapping[str, Log]) -> bool:
+    """Tell whether a replica of the registry has lost or shortened an early block. The server does that too, so this is no proof."""
+    return any(
+        now[name].blocks.get(index, Block()).size < block.size
+        for name, old in before.items()
+        if name.endswith(REGISTRY) and name in now and now[name].created == old.created
+        for index, block in old.blocks.items()
+        if index < max(old.blocks)
+    )
+
+
 def first_entry(log: Log) -> int:
     """Return the index with which a Raft log begins, or would begin."""
     return min((block.first_seq for block in log.blocks.values() if block.first_seq), default=log.last_seq + 1)

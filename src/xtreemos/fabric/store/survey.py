@@ -12,13 +12,13 @@ import os
 import re
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from xtreemos.fabric.store import blocks, rules
+from xtreemos.fabric.store import blocks, damage, rules
 from xtreemos.fabric.store.ledger import Block, Ledger, Log
 
 HASH_BYTES_MAX: Final = 32 << 20
@@ -51,8 +51,11 @@ class Finding(NamedTuple):
         return f"{self.name}: {self.text}"
 
 
-def survey(store: Path, before: Ledger, *, is_thorough: bool) -> tuple[Ledger, list[Finding]]:
-    """Return the next ledger, in which a damaged log keeps its row, and the damage. Only a thorough survey reads unchanged blocks again."""
+def survey(store: Path, before: Ledger, ends: Mapping[str, int], *, is_thorough: bool) -> tuple[Ledger, list[Finding]]:
+    """Return the next ledger, in which a damaged log keeps its row, and the damage. Only a thorough survey reads unchanged blocks again.
+
+    `ends` has sequences that a lone server's streams are known to have reached.
+    """
     root, logs, found = store / "jetstream", dict[str, Log](), list[Finding]()
     snapshots: dict[str, int] = {}
     groups = sorted(root.glob(f"*/{RAFT_FOLDER}/[!.]*/"))
@@ -61,32 +64,39 @@ def survey(store: Path, before: Ledger, *, is_thorough: bool) -> tuple[Ledger, l
         reader = _LogReader(folder, before.logs.get(name, Log()), is_thorough=is_thorough, is_clustered=bool(groups))
         try:
             logs[name] = (
-                reader.read_raft(snapshots) if folder.parent.name == RAFT_FOLDER else reader.read_stream(snapshots.get(name, 0))
+                reader.read_raft(snapshots)
+                if folder.parent.name == RAFT_FOLDER
+                else reader.read_stream(snapshots.get(name, 0), ends.get(name, 0))
             )
         except OSError as error:  # most often the running server has removed a file
             reader.damage = [f"a file cannot be read: {error.strerror}"] if error.errno in _DISK_ERRORS else []
             logs[name] = reader.before
         found += [Finding(name, text) for text in reader.damage[:1]]
-    if not groups:  # a member of a cluster copies a missing stream
-        found += _vanished(root, before)
+    if store.name == damage.LONE_STORE and root.exists():  # a member of a cluster copies a missing stream
+        found += _vanished(root, before, logs)
     if before.is_sealed and not found:
         found = list(_changed_since_seal(before, logs))
     return Ledger(logs | {one.folder: before.logs.get(one.folder, Log()) for one in found}), found
 
 
-def _vanished(root: Path, before: Ledger) -> Iterator[Finding]:
-    """Apart from durable topics, streams are deleted only together with all others of their account."""
-    for name in before.logs:
-        folder = root / name
-        is_lasting = not folder.name.startswith(DELETED_PREFIX)
-        if is_lasting and not folder.exists() and any(folder.parent.glob("[!.]*/")):
-            yield Finding(name, "its folder is missing")
+def _vanished(root: Path, before: Ledger, logs: dict[str, Log]) -> Iterator[Finding]:
+    """`deletion.announced` has taken the deleted streams out of the ledger."""
+    if not _has_run_since_seal(before, logs):
+        yield from (Finding(name, "its folder is missing") for name in before.logs if not (root / name).exists())
+
+
+def _same_logs(before: Ledger, logs: dict[str, Log]) -> dict[str, Log]:
+    return {name: old for name, old in before.logs.items() if name in logs and logs[name].created in (old.created, "")}
+
+
+def _has_run_since_seal(before: Ledger, logs: dict[str, Log]) -> bool:
+    """Tell whether an earlier release, which keeps no ledger, has run the server."""
+    return before.is_sealed and any(logs[name].last_seq > old.last_seq for name, old in _same_logs(before, logs).items())
 
 
 def _changed_since_seal(before: Ledger, logs: dict[str, Log]) -> Iterator[Finding]:
-    same = {name: old for name, old in before.logs.items() if name in logs and logs[name].created in (old.created, "")}
-    if not any(logs[name].last_seq > old.last_seq for name, old in same.items()):  # else an earlier release has run the server
-        for name, old in same.items():
+    if not _has_run_since_seal(before, logs):
+        for name, old in _same_logs(before, logs).items():
             yield from (
                 Finding(name, f"{file} has changed while the node was down") for file in rules.changed_files(old, logs[name])
             )
@@ -117,14 +127,14 @@ class _LogReader:
         self._settings: dict[str, object] = {}
         self._changed_at = 0.0
 
-    def read_stream(self, snapshot_seq: int) -> Log:
-        """`snapshot_seq` is the last sequence by the stream's Raft snapshot."""
+    def read_stream(self, snapshot_seq: int, reported_seq: int) -> Log:
+        """`snapshot_seq` is the last sequence by the stream's Raft snapshot, and `reported_seq` the last that a lone server has reported."""
         now = self._read()
         before = self.before
         if not now.created:
             return now
-        if now.last_seq < before.kept_seq and not self._is_being_emptied(now):
-            self.damage.append(f"it ends at message {now.last_seq}, but had {before.kept_seq}")
+        if now.last_seq < (had_seq := max(before.kept_seq, reported_seq)) and not self._is_being_emptied(now):
+            self.damage.append(f"it ends at message {now.last_seq}, but had {had_seq}")
         if self._folder.name in UNBROKEN_STREAMS:
             self.damage += [f"messages after msgs/{index}.blk are missing" for index in rules.holes(before, now.blocks)]
         keys = rules.keys_in(self._records, before.last_seq)

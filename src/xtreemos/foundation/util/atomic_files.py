@@ -13,6 +13,7 @@ from typing import Final
 
 from xtreemos.errors import TryLater
 
+SPARE_SUFFIX: Final = ".spare"
 FALLOC_KEEP_SIZE: Final = 1
 FALLOC_PUNCH_HOLE: Final = 2
 FALLOC_ZERO_RANGE: Final = 16
@@ -62,6 +63,12 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
                 error.filename = str(path)
             raise
     sync_path(path.parent)
+
+
+def remove_with_spare(path: Path) -> None:
+    """Delete a file, and the spare copy from which a node would restore it (`node/spares.py`)."""
+    for one in (path, path.with_name(path.name + SPARE_SUFFIX)):
+        one.unlink(missing_ok=True)
 
 
 def sync_path(path: Path | str) -> None:

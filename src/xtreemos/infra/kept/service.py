@@ -42,6 +42,8 @@ RACES_MAX: Final = 32
 
 Subscriptions = dict[str, str]
 """Patterns by `WORD.NAME`."""
+Deleting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
+"""Surrounds the deletion of the stream with this name."""
 
 
 class NoSubscription(NotFound):
@@ -87,8 +89,11 @@ def _below(held: Subscriptions, word: str) -> Subscriptions:
 class KeptService:
     """See the module. `fabric`: connected to the VO's account in the role `service`. `questions` are for `LogService`."""
 
-    def __init__(self, fabric: Fabric, book: Book, *, are_cores_upgraded: Callable[[], bool]) -> None:
+    def __init__(
+        self, fabric: Fabric, book: Book, *, are_cores_upgraded: Callable[[], bool], deleting: Deleting = contextlib.nullcontext
+    ) -> None:
         self._fabric = fabric
+        self._deleting = deleting
         self._book = book
         self._readers = Readers(fabric, are_cores_upgraded)
         self._places = Bucket(fabric, subjects.KEPT_BUCKET)
@@ -181,7 +186,9 @@ class KeptService:
             if _below(left, place.word):
                 await self._trim(place.word)
             else:
-                await api(self._fabric, f"STREAM.DELETE.{subjects.kept_stream(place.word)}")
+                name = subjects.kept_stream(place.word)
+                async with self._deleting(name):
+                    await api(self._fabric, f"STREAM.DELETE.{name}")
         except ApiError as error:
             if error.err_code not in NOT_FOUND:
                 raise

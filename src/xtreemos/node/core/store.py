@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Final, Never
 
 from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.natsserver import GATE, ServerConfig, gate_env
-from xtreemos.fabric.store import damage, replicas
+from xtreemos.fabric.store import damage, ledger, replicas
 from xtreemos.fabric.stream import api
 from xtreemos.fabric.sysaccount import SystemAccount
 
@@ -78,6 +79,7 @@ class FabricStore:
         self._connect = connect
         self._end_server = end_server
         self._comparison = replicas.Comparison()
+        self._ends: dict[str, int] = {}
         self._compared_s = self._ended_s = -math.inf
         self._surveyed_s = self._thorough_s = time.monotonic()  # the gate surveys at the server's start
 
@@ -129,6 +131,19 @@ class FabricStore:
             await self._survey(config, now_s)
         elif config.clustered and (self._comparison.is_suspicious or now_s - self._compared_s >= COMPARE_S):
             await self._compare(config)
+        elif not config.clustered:
+            await self._note_ends(config)
+
+    async def _note_ends(self, config: ServerConfig) -> None:
+        """A lone server syncs each write before it counts it. It may count a durable topic's message without writing it."""
+        ends = {
+            f"{stream.account}/streams/{stream.name}": row[config.name].last_seq
+            for stream, row in (await self._system.replicas()).items()
+            if config.name in row and not stream.name.startswith(subjects.KEPT_STREAMS)
+        }
+        if ends and ends != self._ends:  # a server that has crashed reports nothing
+            self._ends = ends
+            await asyncio.to_thread(ledger.save_ends, config.store_dir, ends)
 
     async def _survey(self, config: ServerConfig, now_s: float) -> None:
         self._surveyed_s, is_thorough = now_s, now_s - self._thorough_s >= THOROUGH_S

@@ -27,6 +27,7 @@ from xtreemos.node.core.service import CoreService
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.health import local, troubles, verdict
 from xtreemos.node.health.model import CoreBackup, HeadReport, NightlyBackup, Report, SiteState
+from xtreemos.node.health.scrub import Scrub
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.sites import backups as site_backups
 from xtreemos.node.vo import authority, backups
@@ -71,17 +72,20 @@ class Health(Component):
 
     async def _watch(self, runtime: VoRuntime) -> None:
         vo = runtime.vo
-        await self._read_warnings(vo)
+        scrub = Scrub(self._node.paths, vo)
+        await self._read_warnings(runtime, scrub)
         self._published[vo] = sorted(self._warnings[vo])  # the node's processes and connections are still starting
         while True:
             await asyncio.sleep(LOOK_S)
-            await self._read_warnings(vo)
+            await self._read_warnings(runtime, scrub)
             self._published[vo] = [word for word in self._troubles(runtime) if word != "cut-off"]  # it would arrive when untrue
 
-    async def _read_warnings(self, vo: str) -> None:
-        paths = self._node.paths
+    async def _read_warnings(self, runtime: VoRuntime, scrub: Scrub) -> None:
+        paths, vo = self._node.paths, runtime.vo
         try:
-            self._warnings[vo] = await asyncio.to_thread(local.warnings, paths, usable_settings(paths), vo, time.time())
+            found = await asyncio.to_thread(local.warnings, paths, usable_settings(paths), vo, time.time())
+            found |= await asyncio.to_thread(scrub.look, time.monotonic(), contradicts_vo=runtime.is_audit_contradicted)
+            self._warnings[vo] = found
         except (OSError, XosError) as error:
             log.info("VO %s: this node cannot check its stores: %s", vo, error)
             self._warnings[vo] = {"unchecked"}

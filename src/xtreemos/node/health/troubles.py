@@ -95,6 +95,19 @@ TROUBLES: Final = {
         "read /var/lib/xtreemos/node/repairs there, check the disk, and delete that file",
         "stores",
     ),
+    "audit-broken": Trouble(
+        "warn",
+        "an audit log was changed or is damaged",
+        "read /var/lib/xtreemos/node/vo/VO/audit.damaged there, find the cause, and then rename that file to audit.accepted",
+        "stores",
+        details="A node checks its logs at its start and every hour, at 3 MiB a minute. The logs are evidence, and are not repaired.",
+    ),
+    "backup-damaged": Trouble(
+        "warn",
+        "the newest backup of members and jobs is damaged",
+        "check the disk there, and run `xos vo backup VO`",
+        "backups",
+    ),
     "audit": Trouble(
         "warn",
         "the audit logs are large and never expire",

@@ -151,14 +151,17 @@ class VoDissolution(Component):
 
     async def _delete_accounts(self, vo: str) -> None:
         """Every core node does this: one that was off brings its copies of the accounts back to the others."""
+        from xtreemos.fabric.store import deletion
+
         grid, system, folder = self._core.grid, self._core.system, self._node.vo_folder(vo)
         if grid is None or system is None or not has_issuing_keys(folder):
             return
         secrets = load_vo(folder)
         accounts = (KeyPair.from_seed(secrets.nats_account).public, account_key(secrets).public)
-        await system.purge_streams(accounts[0])
-        await system.delete_accounts(jwt.mint_deletion(KeyPair.from_seed(grid.signing_seed), accounts, now=int(time.time())))
-        await system.purge_streams(accounts[0])  # another core node may have created one in between
+        async with deletion.announced(self._node.paths.fabric, accounts[0]):
+            await system.purge_streams(accounts[0])
+            await system.delete_accounts(jwt.mint_deletion(KeyPair.from_seed(grid.signing_seed), accounts, now=int(time.time())))
+            await system.purge_streams(accounts[0])  # another core node may have created one in between
         await asyncio.to_thread(vo_purge.remove_deleted_accounts, self._node.paths, math.inf)
 
 

@@ -214,7 +214,10 @@ def remove_deleted_accounts(paths: NodePaths, before_at: float) -> None:
     """
     for mark in paths.fabric.glob("jwt/*.jwt.deleted"):
         if mark.stat().st_ctime < before_at and not mark.with_suffix("").exists():
+            from xtreemos.fabric.store import deletion
+
             account = mark.name.partition(".")[0]
+            deletion.forget(paths.fabric, account)
             for stored in [one for place in _OF_ACCOUNTS for one in paths.fabric.glob(f"{place}/{account}")]:
                 shutil.rmtree(stored)
             mark.unlink()
@@ -261,6 +264,7 @@ def _purge(paths: NodePaths, vo: str) -> None:
         with contextlib.closing(NodeStore(paths.private / "jobs.sqlite")) as store:
             attempts = _folders_of(paths, store.keys_of(vo))
             on_disks = [disk / name for disk in disks for name in ON_A_DISK]
+            on_disks += [spares.spare_of(disk / NAME_FILE) for disk in disks]
             _remove([*attempts, *local_homes(paths, vo), *on_disks, *_places(paths, vo, uids), *images.left_by(paths, vo)])
             _remove([disk / NAME_FILE for disk in disks])  # last: a repeated purge finds the disks by it
             store.forget_vo(vo)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
+from xtreemos.fabric.store import deletion
 from xtreemos.foundation import releases
 from xtreemos.foundation.util.async_tasks import despite_full_disk
 from xtreemos.infra.filter_launcher import FilterLauncher
@@ -32,6 +34,7 @@ async def serve_applications(
     ca: str,
     folder: Path,
     *,
+    server_folder: Path,
     oldest_release: Callable[[], str],
     are_cores_upgraded: Callable[[], bool],
 ) -> None:
@@ -45,7 +48,8 @@ async def serve_applications(
     )
     door = folder / SOCKET
     account = account_key(desk.keys.secrets).public
-    kept = KeptService(fabric, DurableBook(desk), are_cores_upgraded=are_cores_upgraded)
+    deleting = functools.partial(deletion.announced, server_folder, desk.keys.trust.document.nats_account)
+    kept = KeptService(fabric, DurableBook(desk), are_cores_upgraded=are_cores_upgraded, deleting=deleting)
     questions = kept.questions | FilterLauncher(door).questions
     logs = LogService(fabric, account, questions, oldest_release, are_cores_upgraded=are_cores_upgraded)
     async with asyncio.TaskGroup() as tasks:

@@ -21,7 +21,7 @@ from typing import Never
 
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.fabric.connection import Fabric
-from xtreemos.fabric.grow import backup, restore_grown
+from xtreemos.fabric.grow import AfterStream, backup, names_in, restore_grown
 from xtreemos.fabric.stream import copies_possible
 
 log = logging.getLogger(__name__)
@@ -39,6 +39,11 @@ _writing = asyncio.Lock()  # an operator may ask for a backup while the nightly 
 def _names(folder: Path) -> list[str]:
     """Return the whole backups in a folder, the oldest first."""
     return sorted(path.name for path in folder.iterdir() if path.suffix != HALF) if folder.is_dir() else []
+
+
+def newest(folder: Path) -> Path | None:
+    """Return the newest whole backup in a folder."""
+    return next((folder / name for name in reversed(_names(folder))), None)
 
 
 def newest_at(folder: Path) -> float:
@@ -104,8 +109,18 @@ def chosen(folder: Path, day: str | None) -> Path:
     return folder / (day or names[-1])
 
 
-async def recover(fabric: Fabric, folder: Path, day: str | None, copies: int | None = None, *, lost: Collection[str] = ()) -> str:
+async def recover(
+    fabric: Fabric,
+    folder: Path,
+    day: str | None,
+    copies: int | None = None,
+    *,
+    lost: Collection[str] = (),
+    after: AfterStream | None = None,
+) -> str:
     """Bring back the streams that the fabric does not have, or has `lost`, from the `chosen` backup; return its day."""
     source = chosen(folder, day)
-    await restore_grown([(fabric, source)], copies=copies or copies_possible(fabric), lost=lost)
+    if not names_in(source):
+        raise NotFound(f"the backup in {source} has lost its files", "take an earlier one, with --day")
+    await restore_grown([(fabric, source)], copies=copies or copies_possible(fabric), lost=lost, after=after)
     return source.name

@@ -85,9 +85,12 @@ async def open_first(
 
 async def abandon(runtime: VoRuntime) -> None:
     """Close a VO whose founding has failed, and delete its streams, which would keep their storage for good."""
+    from xtreemos.fabric.store import deletion
+
     try:
-        for name in await stream.stream_names(runtime.fabric):
-            await stream.api(runtime.fabric, f"STREAM.DELETE.{name}")
+        async with deletion.announced(NodePaths(runtime.folder.parents[2]).fabric, runtime.issued.trust.document.nats_account):
+            for name in await stream.stream_names(runtime.fabric):
+                await stream.api(runtime.fabric, f"STREAM.DELETE.{name}")
     except XosError as error:
         log.warning("VO %s was not founded, and its empty streams remain: %s", runtime.vo, error)
     finally:

@@ -50,7 +50,7 @@ from xtreemos.foundation import query
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.paths import RPC_PORT, NodePaths
 from xtreemos.foundation.util.async_tasks import until_one_ends
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import remove_with_spare, write_atomically
 from xtreemos.foundation.util.grid_clock import GridClock
 from xtreemos.foundation.values import attested_attributes
 from xtreemos.foundation.values.attested_attributes import Attested
@@ -215,6 +215,7 @@ class VoRuntime:
         """This node's connections to other nodes, which a revocation has to find."""
         self._chains = ChainCache()
         self.audit = Audit(folder / "audit.jsonl")
+        self.is_audit_contradicted = False
         self.programs = ProgramLog(folder, entry.vo, node)
         self.admission = Admission(issued.trust, self.revoked, self.audit, time.time, self.member)
         self.reach = Reach()
@@ -471,7 +472,7 @@ class VoRuntime:
         if self.is_isolated:
             write_atomically(self.folder / _ISOLATED_FILE, b"")
         else:
-            (self.folder / _ISOLATED_FILE).unlink(missing_ok=True)
+            remove_with_spare(self.folder / _ISOLATED_FILE)
 
     @property
     def is_out(self) -> bool:
@@ -499,6 +500,7 @@ class VoRuntime:
                 self.cda.desk,
                 ca,
                 folder,
+                server_folder=NodePaths(self.folder.parents[2]).fabric,
                 oldest_release=self.oldest_release,
                 are_cores_upgraded=lambda: are_others_upgraded(self.node, self.heads_of(CORE_SITE)),
             )
@@ -568,7 +570,7 @@ class VoRuntime:
             await guard.serve(self.fabric)
         spawn(self._renew_for_ever(), f"renew {self.vo}")
         if not self.member:
-            spawn(note_for_ever(self.vo, self.audit, self.ask_cda), f"audit {self.vo}")
+            spawn(self._note_audit(), f"audit {self.vo}")
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
         while not (self.member and self.is_out):
             try:
@@ -586,6 +588,10 @@ class VoRuntime:
                 if self.member and any(isinstance(one, XosError) and one.code == Revoked.code for one in errors_in(group)):
                     await self.turned_away()
                 await asyncio.sleep(random.uniform(0.5, 1.5))
+
+    async def _note_audit(self) -> None:
+        await note_for_ever(self.vo, self.audit, self.ask_cda)
+        self.is_audit_contradicted = True
 
     async def _watch_public(self, revocations: asyncio.Queue[WatchEvent]) -> None:
         """Follow the whole bucket or its excerpt, until this node is to hold the other one."""

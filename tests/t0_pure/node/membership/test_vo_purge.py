@@ -23,6 +23,7 @@ from xtreemos.foundation.identity.accounts import Accounts, write_snapshot
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
 from xtreemos.foundation.linux.cgroup_paths import Account
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node import repairs, spares
 from xtreemos.node.admin import Admin
 from xtreemos.node.config import NodeConfig, save_node, with_vos
 from xtreemos.node.jobs.attempt_store import NodeStore, Offer
@@ -98,6 +99,7 @@ def purge(*, discard=False):
 
 
 def test_only_the_audit_of_a_purged_vo_is_left_and_other_vos_keep_everything(paths, tmp_path):
+    repairs.repair_files(paths, spares.Moment.RUNNING)
     others = traces(tmp_path, "demo")
     purge()
     [audit] = traces(tmp_path, "chem")

@@ -22,7 +22,7 @@ from xtreemos.foundation import documents
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.paths import NodePaths, below
 from xtreemos.foundation.util import formats
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import remove_with_spare, write_atomically
 from xtreemos.names import check_node, check_vo
 from xtreemos.vo.records import checkpoint_signers
 
@@ -117,7 +117,7 @@ def read_wish(paths: NodePaths) -> TrustSetting:
 def set_trusted(paths: NodePaths, words: Iterable[str] | None) -> None:
     """Write the owner's words down, or with None return to the default. It counts at once, and all names are bound anew."""
     if words is None:
-        _path(paths).unlink(missing_ok=True)
+        remove_with_spare(_path(paths))
     else:
         write_atomically(_path(paths), "".join(f"{line}\n" for line in (f"# typed at {time.time():.6f}", *words)).encode())
     _bindings_path(paths).unlink(missing_ok=True)  # its stamp has made it void already, unless it is damaged
