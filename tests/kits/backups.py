@@ -39,6 +39,12 @@ def write_secrets(grid: Grid, node: str = "n1") -> None:
     grid.out("mkdir -p /etc/xtreemos && umask 077 && cat > /etc/xtreemos/backup.env", user=None, node=node, stdin=SECRETS.encode())
 
 
+def has_ended(grid: Grid, sid: str, *, user: str, node: str) -> bool:
+    """Tell whether the fabric has refused a login. The lab may have logged its member in again since."""
+    printed = grid.sh("cd /; xos whoami --json", user=user, node=node).stdout
+    return bool(printed) and (json.loads(printed)["revoked"] or json.loads(printed)["sid"] != sid)
+
+
 def as_root(grid: Grid, words: str, node: str = "n1") -> Any:
     """Run `xos fs WORDS --json`, which must succeed."""
     return json.loads(grid.out(f"xos fs {words} --json", user=None, node=node, timeout_s=180))

@@ -41,7 +41,7 @@ class Caller:
     attested: Attested = Attested()  # noqa: RUF009  # frozen
     """Of a node that we have connected to: the site, owner and labels in its certificate. The registry may have changed them since."""
     issued_at: int = field(default=0, compare=False)
-    """Of such a node: when its certificate was issued, by which a later revocation is judged."""
+    """Of such a node, or of an admitted caller: when its certificate was issued, by which a later revocation is judged."""
 
     def has_role(self, role: str) -> bool:
         """Tell whether a verified credential gives `role`."""

@@ -19,6 +19,7 @@ from xtreemos.fabric.store.replicas import Replica, Replicas, StreamId
 from xtreemos.fabric.stream import api
 
 SERVERS_MAX = 64
+CONNECTIONS_PAGE = 256
 NO_PEER = 10044  # the servers' own number
 ELECTION_S = 10.0
 HEARD_S = 3.0  # each server that runs is heard of every second
@@ -156,6 +157,27 @@ class SystemAccount:
             await hear(RefusedClient(body["server"]["name"], client.get("host", ""), client.get("jwt", "")))
 
         return await self._fabric.subscribe("$SYS.SERVER.*.CLIENT.AUTH.ERR", handler)
+
+    async def hear_admitted(self, account: str, hear: Callable[[str], Awaitable[None]]) -> Subscription:
+        """Call `hear` with the token of each client that a server admits to an account."""
+
+        async def handler(message: Message) -> None:
+            if token := json.loads(message.data)["client"].get("jwt"):
+                await hear(token)
+
+        return await self._fabric.subscribe(f"$SYS.ACCOUNT.{account}.CONNECT", handler)
+
+    async def connected(self, account: str) -> set[str]:
+        """Return the tokens of an account's clients on the servers that answer."""
+        tokens, offset = set[str](), 0
+        while True:
+            question = json.dumps({"auth": True, "acc": account, "offset": offset, "limit": CONNECTIONS_PAGE}).encode()
+            answers = await self._fabric.gather("$SYS.REQ.SERVER.PING.CONNZ", question, self._fabric.cluster_size, HEARD_S)
+            pages = [(json.loads(answer).get("data") or {}).get("connections") or [] for answer in answers]
+            tokens.update(row["jwt"] for page in pages for row in page if row.get("jwt"))
+            if all(len(page) < CONNECTIONS_PAGE for page in pages):
+                return tokens
+            offset += CONNECTIONS_PAGE
 
     async def peers(self) -> dict[str, ServerPeer]:
         """Return the servers that hold the streams together by their ids, who was heard of last first.

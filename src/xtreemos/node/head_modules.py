@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from xtreemos.aem.manager import driver
 from xtreemos.node.backup import core_record, schedule
-from xtreemos.node.core import guarding, recovery, sealing
+from xtreemos.node.core import guarding, old_logins, recovery, sealing
 from xtreemos.node.sites import registry
 from xtreemos.node.vo import applications, excerpt_server
 from xtreemos.vo.cda import server
@@ -26,6 +26,7 @@ __all__ = [
     "excerpt_server",
     "guarding",
     "job_ends",
+    "old_logins",
     "outbox",
     "personal_data",
     "recovery",

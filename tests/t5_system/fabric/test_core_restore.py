@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 
-from kits.backups import write_secrets
+from kits.backups import has_ended, write_secrets
 from kits.grid import own_lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.needs("restic")]
@@ -74,6 +74,7 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
     assert b"--replace" in lab.sh(RESTORE, user=None).stderr
     assert b"needs root" in lab.sh(f"{RESTORE} --trial").stderr
     on_n2(f"xos vo revoke {stolen}; xos fs snapshot home-alice later")
+    unknown = json.loads(lab.out("xos whoami --json", user="bob", node="n3"))["sid"]  # to the backup
     newer = on_n2("cd; xos sub -n --node n2 -o newer.out -- sh -c 'echo begun; sleep infinity'").strip()
     until(lambda: "running" in on_n2(f"xos ps {newer}"), "the job runs")
     last_inode = int(on_n2("cd; echo later >later; sync later; stat -c %i later"))
@@ -82,6 +83,8 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
     assert "xos fs fsck" in _root(lab, RESTORE).splitlines()[-1]
     until(lambda: lab.sh("xos fs backups", user=None).returncode == 0, "the registry is back")
     assert "running" not in _root(lab, "xos fs backups")
+    until(lambda: has_ended(lab, unknown, user="bob", node="n3"), "the login that began after the backup has ended", 60)
+    lab.sh("xos logout", user="bob", node="n3")
     _log_in_again(lab)
     assert stolen not in lab.out("xos vo sessions --json", user="bob")
     assert len(json.loads(lab.out("xos vo sessions --json"))) == 2
@@ -118,3 +121,18 @@ def test_a_damaged_core_node_keeps_its_files_and_another_machine_takes_its_place
     assert "node n1 is up (10.78." in _root(lab, RESTORE, node="n3")
     lab.sh("xos logout", node="n2")
     until(lambda: lab.sh("xos run -n --node n1 -- true", node="n2").returncode == 0, "n2 finds the new machine", 90)
+
+
+@pytest.mark.soak(case="damage")
+@pytest.mark.timeout(600)
+def test_a_backup_from_before_the_growth_is_refused_without_a_schedule():
+    with own_lab(f"t5-{os.getpid()}-grown", "--nodes", "4", "--core", "1", timeout_s=240) as grid:
+        write_secrets(grid)
+        _root(grid, f"xos fs backup --all --to {VAULT}")
+        assert "can be restored" in _root(grid, f"{RESTORE} --trial")
+        for node in ("n2", "n3"):
+            token = grid.out("cd /; xos vo node invite --core").split()[-1]
+            grid.out(f"xos join --core {token} --yes", user=None, node=node, timeout_s=200)
+        until(lambda: grid.file("n4", f"{STATE}/grid.json").read_text().count(":7601") == 3, "n4 knows the core nodes", 90)
+        refusal = grid.sh(f"xos down; find {STATE} -mindepth 1 -delete; {RESTORE}", user=None, timeout_s=180).stderr
+        assert b"has grown to three core nodes" in refusal

@@ -9,6 +9,7 @@ import shutil
 import pytest
 
 from kits import stores
+from kits.backups import has_ended
 from kits.grid import LABS, own_lab, until
 from kits.sites import SETTLE_S, wait_on_fabric
 
@@ -77,7 +78,10 @@ def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_work
         job, process = start_job(grid, "n1", "n2")
         grid.out("xos vo group alice kept")
         login = json.loads(grid.out("xos whoami --json"))["sid"]
-        grid.out("xos vo backup demo" + ("" if is_running else " && xos down"), user=None)
+        grid.out("xos vo backup demo", user=None)
+        unknown = json.loads(grid.out("xos whoami --json", user="bob", node="n2"))["sid"]  # to the backup
+        if not is_running:
+            grid.out("xos down", user=None)
         stores.flip_record(stores.stream_folder(state(grid, "n1") / "fabric/alone", "KV_vo"), ".user.alice")
         if is_running:
             assert b"damaged" in grid.sh("xos vo backup demo", user=None).stderr
@@ -91,6 +95,7 @@ def test_a_lone_core_node_stops_using_a_damaged_store_and_the_named_restore_work
         assert json.loads(grid.out("xos vo recover demo --json", user=None, timeout_s=120))["logins_ended"]
         grid.sh("cd /; xos logout")  # the lab logs a member in at the next command
         until(lambda: b"kept" in grid.sh("xos vo members --json").stdout, "the members are back", 90)
+        until(lambda: has_ended(grid, unknown, user="bob", node="n2"), "the login that began after the backup has ended", 60)
         assert login not in grid.out("xos vo sessions --json")
         until(lambda: job in grid.sh("cd /; xos ps").stdout.decode(), "a manager knows the job", 90)
         grid.out("cd /; xos wait $(xos sub -n --files none -- true)")

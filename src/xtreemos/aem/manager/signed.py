@@ -108,6 +108,12 @@ def peek_chain(record: bytes) -> list[bytes]:
     return read_statement(original_of(record), what="submission", bytes_max=RECORD_BYTES_MAX, refuse=BadSubmission).chain
 
 
+def peek_last_chain(record: bytes) -> list[bytes]:
+    """As `peek_chain`, but of an amended record return the certificates of the amendment."""
+    amendment = _split(record)[1]
+    return _open_amendment(amendment)[0].chain if amendment else peek_chain(record)
+
+
 def verify_signers(record: bytes, submitted_at: float, verify_chain: VerifyChain) -> None:
     """Judge the certificates of a verified record again. Raises what `verify_chain` raises."""
     verify_chain(peek_chain(record), submitted_at)

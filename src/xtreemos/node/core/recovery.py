@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.errors import TryLater
 from xtreemos.fabric import grow, subjects
+from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.store import damage
 from xtreemos.fabric.stream import stream_names
+from xtreemos.node.core import old_logins
 from xtreemos.node.vo import backups
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo.cda.core.sessions import Sessions
 
 REGISTRY: Final = subjects.kv_stream(subjects.VO_BUCKET)
-WHO: Final = "root"
+PUBLIC: Final = subjects.kv_stream(subjects.PUBLIC_BUCKET)
 
 
 async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None) -> dict[str, Any]:
@@ -23,11 +25,16 @@ async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None
     The answer's `not_in_backup` are the lost streams that are newer than the backup. They start empty.
     """
     source, account = backups.chosen(folder, day), runtime.issued.trust.document.nats_account
+
+    async def bar_logins(stream: str) -> None:
+        if stream == PUBLIC:  # nodes read this bucket as soon as it exists
+            await old_logins.bar(await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET), int(time.time()))
+
     try:
         if REGISTRY not in await stream_names(runtime.fabric):
             damage.mark_lost(store, account, [REGISTRY])  # until the logins have ended
         with damage.restoring(store.parent, account) as lost:
-            await backups.recover(runtime.fabric, folder, source.name, lost=lost)
+            await backups.recover(runtime.fabric, folder, source.name, lost=lost, after=bar_logins if REGISTRY in lost else None)
             ended = await _end_logins(runtime) if REGISTRY in lost else 0
     except OSError as error:
         raise TryLater(f"the restore is unfinished: {error}", "check the disk, and repeat the command") from error
@@ -35,8 +42,5 @@ async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None
 
 
 async def _end_logins(runtime: VoRuntime) -> int:
-    """The restored registry does not know which of its logins were revoked after the backup."""
-    desk = (await runtime.served_cda()).desk
-    ended = [await Sessions(desk).end_all(user, WHO) for user in await desk.registry.users.all_held()]
-    await desk.publish_account()
-    return sum(ended)
+    await old_logins.before_serving(runtime.fabric)
+    return await old_logins.end_known((await runtime.served_cda()).desk)

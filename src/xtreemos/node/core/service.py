@@ -127,7 +127,7 @@ class CoreService(Component):
         return (self.fabric_disk.told.users if self.fabric_disk is not None else "").encode()
 
     async def _serve(self, runtime: VoRuntime) -> None:
-        from xtreemos.node.core import guarding, sealing
+        from xtreemos.node.core import guarding, old_logins, sealing
 
         node = self._node
         assert self.grid is not None
@@ -137,6 +137,7 @@ class CoreService(Component):
             try:
                 await runtime.fabric.wait_connected(60)
                 await self.system.check_safe(1)
+                await old_logins.before_serving(runtime.fabric)
                 await runtime.serve_core(self.grid, self.system, functools.partial(self._welcome, runtime))
                 break
             except XosError as error:
@@ -148,6 +149,7 @@ class CoreService(Component):
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
         node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
         node.spawn(guarding.keep_for_ever(runtime), f"reply guard {runtime.vo}")
+        node.spawn(old_logins.disconnect_for_ever(runtime, self.system), f"old logins {runtime.vo}")
         node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:

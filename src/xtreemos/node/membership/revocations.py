@@ -21,6 +21,7 @@ from xtreemos.node.people.seats import Seats
 from xtreemos.node.ssh.sshd import SshDoors
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import Revocation
+from xtreemos.vo.pki.revocation import ALL_LOGINS
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +46,9 @@ class Revocations:
         """Drop connections and end programs of what was revoked. Old records come again at each start: what began later is not meant."""
         node, jobs = self._node, self._jobs
         _word, kind, name = key.split(".", 2)
+        if key == ALL_LOGINS:
+            self._drop_logins(runtime, record)
+            return
         if (kind, name) == ("node", node.config.name):
             node.spawn(self._taken_out(runtime), "taken out")
         if kind in ("user", "sid"):
@@ -64,6 +68,15 @@ class Revocations:
         if kind == "node":  # data also comes in on the connections that we have made
             connected += [peer for pool in runtime.pools for peer in pool.peers()]
         asyncio.get_running_loop().call_later(LAST_WORDS_S, self._drop, runtime.vo, kind, name, record, connected)
+
+    def _drop_logins(self, runtime: VoRuntime, record: Revocation) -> None:
+        """A foreground job ends with its connection."""
+        for one in list(self._ssh.connections.values()):
+            self._ssh.revoked(runtime.vo, "sid", one.sid, record.at + 1)
+        for peer in self._node.peers():
+            if peer.caller.vo == runtime.vo and runtime.revoked.covers(peer.caller, peer.caller.issued_at):
+                log.info("revoked: connection of %s ends", peer.caller)
+                peer.close()
 
     async def _taken_out(self, runtime: VoRuntime) -> None:
         """Run nothing for the VO any more: nobody there hears how it ends. Other VOs' programs go on.

@@ -1,4 +1,4 @@
-"""Loads the streams of a backup into a new store of NATS, and ends the logins that they contain.
+"""Loads the streams of a backup into a new store of NATS, and bars all logins until the restored node serves.
 
 A server of its own does that, on a free port of the loopback interface. So no node or member ever sees a registry that is half restored,
 or one in which a login that was revoked after the backup is valid again.
@@ -17,26 +17,29 @@ from typing import Final
 import msgspec
 
 from xtreemos.errors import XosError
-from xtreemos.fabric import natsserver
+from xtreemos.fabric import natsserver, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import ServerFailed
+from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import tools
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import daemons
 from xtreemos.node.config import NodeConfig, load_node
+from xtreemos.node.core import old_logins
 from xtreemos.node.core.certificate import renew_server_certificate
+from xtreemos.node.restore import growth
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.vo import backups
 from xtreemos.node.vo.runtime import VoRuntime, operator_claims, system_credentials
 from xtreemos.vo.audit.audit_log import AuditRecord
-from xtreemos.vo.cda.core.sessions import Sessions
+from xtreemos.vo.model import PublicNode
 from xtreemos.vo.pki.authority_keys import load_grid
 from xtreemos.vo.records import grid_file
+from xtreemos.vo.registry.store import RecordTable
 
 START_S: Final = 60.0
 STOP_S: Final = 60.0
-WHO: Final = "root"
 _LOOPBACK: Final = "127.0.0.1"
 
 
@@ -94,15 +97,14 @@ async def _restore_vo(state: NodePaths, config: NodeConfig, url: str, vo: str, d
         await runtime.serve_core(grid, SystemAccount(as_system, operator_claims(grid, int(config.created_at))), None)
         assert runtime.cda is not None
         assert runtime.backup_schedule is not None
-        desk, ended = runtime.cda.desk, 0
-        users = await desk.registry.users.all_held()
-        for user in users:
-            for sid in await desk.registry.sessions(user).names():
-                await Sessions(desk).end(user, sid, WHO)
-                ended += 1
-        await desk.publish_account()
+        desk, pub = runtime.cda.desk, await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET)
+        await growth.refuse_grown(runtime.issued.trust, await RecordTable(pub, "node", PublicNode).all(), entry.endpoints)
+        await old_logins.bar(pub, desk.now())
+        users, ended = await desk.registry.users.all_held(), await old_logins.end_known(desk)
         await runtime.backup_schedule.note_restore()
-        await runtime.audit.write(AuditRecord(int(time.time()), vo, WHO, "core.restore", True, f"from backup {backup} of {day}"))
+        await runtime.audit.write(
+            AuditRecord(int(time.time()), vo, old_logins.WHO, "core.restore", True, f"from backup {backup} of {day}")
+        )
         return RestoredVo(
             vo=vo,
             members=sum(held.record.state != "removed" for held in users.values()),

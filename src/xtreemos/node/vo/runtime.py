@@ -31,12 +31,12 @@ from xtreemos.aem.manager.events import AuditEffect, AuditKill
 from xtreemos.aem.manager.nats_adapter import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.ports import MANAGER_LEASE
 from xtreemos.aem.manager.role import roles_shown, signer_shown
-from xtreemos.aem.manager.signed import Submission, peek_spec, verify_signers, verify_submission
+from xtreemos.aem.manager.signed import Submission, peek_last_chain, peek_spec, verify_signers, verify_submission
 from xtreemos.aem.scheduling.caps import Cap, caps_of
 from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Share, share_of
 from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import guard, jwt, subjects
-from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.caller import OUTLIVES, Caller
 from xtreemos.fabric.connection import Fabric, Settings
 from xtreemos.fabric.errors import ApiError
 from xtreemos.fabric.kv import KEYS_PER_RETRY, Bucket, Deleted, Entry, WatchEvent, ensure_bucket, open_bucket, with_deletions
@@ -545,7 +545,13 @@ class VoRuntime:
         """Check a submission for the manager. Jobs that were submitted before the VO closed wait for it to reopen."""
         if (closing := self.closing) is not None and stored_at > closing.at:
             raise VoClosing.of(self.vo, "jobs")
-        return self.verify_submission(record, stored_at)
+        submission = self.verify_submission(record, stored_at)
+        if 0 < (ended_at := self.revoked.logins_ended_at) < stored_at - 1:  # a whole second
+            signed_at = submission.amendment.signed_at if submission.amendment else submission.spec.submitted_at
+            signer, issued_at = self._chains.verify(peek_last_chain(record), self.issued.trust, int(signed_at))
+            if issued_at <= ended_at and not signer.has_role(OUTLIVES):
+                raise Revoked(f"the login of {signer} is older than the restore of the VO's registry", hint="log in again")
+        return submission
 
     def _signer_limits(self, user: str, record: bytes) -> Limits | None:
         now = int(time.time())

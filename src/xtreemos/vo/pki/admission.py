@@ -102,7 +102,7 @@ class Admission:
             )
             self.audit.append(record)
             raise
-        return replace(caller, address=address)
+        return replace(caller, address=address, issued_at=issued_at)
 
 
 class Gated(Protocol):

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from xtreemos import names
 from xtreemos.fabric import jwt, subjects
+from xtreemos.fabric.caller import OUTLIVES
 from xtreemos.fabric.errors import BadKey
 from xtreemos.fabric.nkeys import KeyKind, KeyPair, decode_public
 from xtreemos.foundation.values.attested_attributes import Attested
@@ -27,6 +28,9 @@ from xtreemos.vo.pki import x509 as certificates
 from xtreemos.vo.pki.authority_keys import IssuingKeys
 from xtreemos.vo.pki.certificate_limits import limits_in
 from xtreemos.vo.pki.proof_of_possession import check_ed25519, check_p256, proof_text
+
+LOGIN_TAG = "life:login"
+"""In the fabric's token of a login, and of a job that ends with its login."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -106,7 +110,7 @@ class Issuer:
         secrets = self._keys.secrets
         role = "admin" if "admin" in session.roles else "member"
         roles = (*session.roles, session.limits) if session.limits else session.roles
-        limits = limits_in(roles)
+        limits, tags = limits_in(roles), () if OUTLIVES in roles else (LOGIN_TAG,)
         line = ssh.issue_user(
             self._keys.ssh_user_ca,
             ssh.load_public(keys.ssh),
@@ -132,7 +136,7 @@ class Issuer:
             ends_at=session.ends_at,
             roles=roles,
             ssh=line,
-            nats=self._nats(session.user, keys.nats, secrets.nats_roles[role], session.sid, before, now, role),
+            nats=self._nats(session.user, keys.nats, secrets.nats_roles[role], session.sid, before, now, role, tags),
             x509=leaf,
         )
 
@@ -193,7 +197,9 @@ class Issuer:
             x509=self._leaf(f"{node} of {self.vo}", keys, alternatives, issue.serial, now - SKEW_S, before, (), server=True),
         )
 
-    def _nats(self, name: str, public: str, seed: str, sid: str, before: int, now: int, role: str) -> str:
+    def _nats(
+        self, name: str, public: str, seed: str, sid: str, before: int, now: int, role: str, tags: tuple[str, ...] = ()
+    ) -> str:
         return jwt.mint_user(
             self._signers[seed],
             account=self._keys.trust.document.nats_account,
@@ -201,7 +207,7 @@ class Issuer:
             name=name,
             now=now,
             expires_at=before,
-            tags=[f"sid:{sid}", f"role:{role}", f"name:{name}"],
+            tags=[f"sid:{sid}", f"role:{role}", f"name:{name}", *tags],
         )
 
     def _leaf(

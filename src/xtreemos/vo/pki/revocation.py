@@ -20,6 +20,8 @@ from xtreemos.vo.model import Revocation
 SubjectKind = Literal["user", "node"]
 _PREFIX = "revoked."
 _OF_NODE: Final = f"{_PREFIX}node."
+ALL_LOGINS: Final = f"{_PREFIX}sid.all"
+"""The key that voids every login, but no detached job, that was issued at or before its time. Releases before 0.6 ignore it."""
 REMOVALS_MAX: Final = 1000
 """An agent is told of so many removed nodes."""
 
@@ -103,11 +105,15 @@ class RevocationSet:
                 if self.is_revoked(login, head, int(head_issued_at), "node"):
                     return True
         kind: SubjectKind = "node" if caller.kind in ("node", "personal") else "user"
-        return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind)
+        outlives = caller.has_role(OUTLIVES)
+        return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind, outlives=outlives)
 
-    def is_revoked(self, sid: str, name: str, issued_at: int, kind: SubjectKind = "user") -> bool:
-        """Tell whether a credential of session `sid`, issued to `name` at `issued_at`, has been withdrawn."""
+    def is_revoked(self, sid: str, name: str, issued_at: int, kind: SubjectKind = "user", *, outlives: bool = False) -> bool:
+        """Tell whether a credential of session `sid`, issued to `name` at `issued_at`, has been withdrawn. `outlives`: it is a detached job's."""
         if sid and sid_key(sid) in self._by_key:
+            return True
+        logins = self._by_key.get(ALL_LOGINS)
+        if logins is not None and sid and kind == "user" and not outlives and (logins.standing or issued_at <= logins.at):
             return True
         epoch = self._by_key.get(subject_key(kind, name))
         return epoch is not None and (epoch.standing or issued_at <= epoch.at)
@@ -116,6 +122,12 @@ class RevocationSet:
         """Tell whether what `caller` signed for a detached job is void: by a revocation of the user or the session, not by a log-out."""
         session = self._by_key.get(sid_key(caller.sid))
         return (session is not None and session.jobs) or self.is_revoked("", caller.name, issued_at)
+
+    @property
+    def logins_ended_at(self) -> int:
+        """The time of `ALL_LOGINS`, in seconds since 1970; 0 if there is no such record."""
+        logins = self._by_key.get(ALL_LOGINS)
+        return logins.at if logins else 0
 
     def withdrawn_at(self, user: str) -> float:
         """Return up to when everything of a user is void, seconds since 1970: 0 if nothing is, inf if all is, whenever it is from."""

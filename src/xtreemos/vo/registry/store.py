@@ -54,7 +54,7 @@ from xtreemos.vo.model import (
     User,
     VoImages,
 )
-from xtreemos.vo.pki.revocation import SubjectKind, sid_key, subject_key, widen
+from xtreemos.vo.pki.revocation import ALL_LOGINS, SubjectKind, sid_key, subject_key, widen
 from xtreemos.vo.records import checkpoint_signers
 from xtreemos.vo.records.sites import Site
 
@@ -225,6 +225,18 @@ class ServerPlace(msgspec.Struct, frozen=True):
     standbys: list[Any] = []
 
 
+async def write_revocation(pub: Bucket, key: str, revocation: Revocation, now: int) -> None:
+    """See `Registry.revoke`. A restore has the public bucket before it has the other one."""
+    prefix, _dot, name = key.rpartition(".")
+
+    def decide(old: Revocation | None) -> Revocation:
+        return widen(old, msgspec.structs.replace(revocation, at=max(revocation.at, old.at + 1))) if old else revocation
+
+    await RecordTable(pub, prefix, Revocation).change(
+        name, decide, ttl_s=None if revocation.standing else lambda new: max(1, new.until - now)
+    )
+
+
 class Registry:
     """All shelves of a VO."""
 
@@ -373,14 +385,7 @@ class Registry:
 
     async def revoke(self, key: str, revocation: Revocation, now: int) -> None:
         """Withdraw: write `revoked....`, joined with what stands there; only ever widens, and is later than what stood there."""
-        shelf = RecordTable(self._pub, key.rpartition(".")[0], Revocation)
-
-        def decide(old: Revocation | None) -> Revocation:
-            return widen(old, msgspec.structs.replace(revocation, at=max(revocation.at, old.at + 1))) if old else revocation
-
-        await shelf.change(
-            key.rpartition(".")[2], decide, ttl_s=None if revocation.standing else lambda new: max(1, new.until - now)
-        )
+        await write_revocation(self._pub, key, revocation, now)
 
     async def revocations(self) -> list[Revocation]:
         """Every revocation that is kept, of sessions, users and nodes."""
@@ -410,7 +415,14 @@ class Registry:
     async def first_valid(self, kind: SubjectKind, name: str, now: int) -> int:
         """Return the date for what is issued to a user or node from now on: behind the last revocation, which may have been in this very second."""
         epoch = await self._epoch(kind, name)
+        if kind == "user":
+            now = max(now, await self.logins_ended_at() + 1)
         return now if epoch is None or epoch.standing else max(now, epoch.at + 1)
+
+    async def logins_ended_at(self) -> int:
+        """Return the time of `ALL_LOGINS`; 0 if there is no such record."""
+        entry = await self._pub.get(ALL_LOGINS)
+        return Revocation.from_bytes(entry.value).at if entry else 0
 
     async def _epoch(self, kind: SubjectKind, name: str) -> Revocation | None:
         entry = await self._pub.get(subject_key(kind, name))

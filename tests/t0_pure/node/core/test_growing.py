@@ -302,11 +302,13 @@ def test_agents_reach_their_programs_while_the_grid_grows(monkeypatch, tmp_path)
 
 
 @pytest.mark.parametrize("is_out", [True, False])
-def test_a_core_node_serves_the_vo_when_the_grid_has_grown_and_manages_if_it_is_in(is_out):
+def test_a_core_node_serves_the_vo_when_the_grid_has_grown_and_manages_if_it_is_in(is_out, monkeypatch):
     done = []
 
     async def called(*_words):
         done.append("asked")
+
+    monkeypatch.setattr("xtreemos.node.core.old_logins.before_serving", called)
 
     async def work():
         demo = MagicMock(is_out=is_out, vo="demo", serve_core=called, _manage=lambda _manager: "manager")
@@ -322,4 +324,4 @@ def test_a_core_node_serves_the_vo_when_the_grid_has_grown_and_manages_if_it_is_
         await serving
 
     asyncio.run(work())
-    assert done == ["asked"] * 3 + ["manager"] * (not is_out)
+    assert done == ["asked"] * 4 + ["manager"] * (not is_out)

@@ -188,7 +188,7 @@ async def issue(desk: CdaContext, word: Word, keys: PublicKeys, proofs: Proofs, 
         ttl_s=LIFE_S + SKEW_S,
     )
     member = await registry.users.get(user)
-    is_over = not outlives and await registry.is_session_revoked(login)
+    is_over = not outlives and (await registry.is_session_revoked(login) or word.at <= await registry.logins_ended_at())
     if is_over or member is None or member.record.state != "active" or await registry.is_revoked(line, user, word.at):
         raise Revoked(f"the session that job {word.job} comes from is over")
     roles = ("member", f"{JOB_ROLE}{word.job}", limits.as_role(), *([OUTLIVES] if outlives else []))

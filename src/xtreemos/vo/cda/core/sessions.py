@@ -224,7 +224,7 @@ class Sessions:
 
     async def _own_session(self, caller: Caller) -> Held[Session]:
         held = await self.desk.registry.sessions(caller.name).get(caller.sid)
-        if held is None or self.desk.now() >= held.record.ends_at:
+        if held is None or self.desk.now() >= held.record.ends_at or held.record.created_at <= await self.desk.registry.logins_ended_at():
             raise Revoked("the session is over")
         if await self.desk.registry.is_revoked(caller.sid, caller.name, held.record.created_at):
             raise Revoked("the session was revoked")
