@@ -424,6 +424,20 @@ def test_a_server_that_lost_its_disk_gives_way_to_its_standbys(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.log_warnings("cannot be used")
+def test_a_server_that_lost_its_note_together_with_its_store_follows_its_successor(tmp_path):
+    async def work(group):
+        await with_standbys(group)
+        await group.running.pop(GROUP).stop()
+        await group.until(lambda: group.record.node != GROUP)
+        (tmp_path / GROUP / "group.json").unlink()
+        (tmp_path / GROUP / "db/data.mdb").write_bytes(b"damaged" * 10_000)
+        group.begin(GROUP)
+        await group.until(lambda: GROUP in [one.node for one in group.record.standbys])
+
+    run(tmp_path, work)
+
+
 def test_a_new_disk_never_takes_the_last_copy_of_the_names(tmp_path):
     async def work(group):
         client = await group.client()

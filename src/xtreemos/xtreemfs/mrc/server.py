@@ -146,7 +146,11 @@ class Server:
         self._options = options
         self._directory = directory
         self._lock = Lock(options.folder)
-        self.store = open_store(options.folder, is_checked=is_checked, node=directory.node)
+        try:
+            self.store = open_store(options.folder, is_checked=is_checked, node=directory.node)
+        except BaseException:
+            self._lock.close()  # this process may go on as a standby
+            raise
         self.audit = Audit(options.folder / "audit.jsonl")
         self._refuse = Refusals(self.audit, directory.vo)
         self.signer = load_signer(options.folder)

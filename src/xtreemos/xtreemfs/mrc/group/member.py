@@ -16,6 +16,7 @@ from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.vo.audit.audit_log import Audit
 from xtreemos.xtreemfs.directory.interface import Directory
 from xtreemos.xtreemfs.model import MrcRecord, Standby
+from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.group.following import Following
 from xtreemos.xtreemfs.mrc.group.post import read_note
 from xtreemos.xtreemfs.mrc.server import Options, Server
@@ -30,16 +31,21 @@ class Member:
     """See the module. `start` and `run` as any file server's (`listeners.Serving`)."""
 
     def __init__(self, options: Options, directory: Directory) -> None:
-        """Open the store of a server that has never had standbys: it needs nobody's word, and what is wrong with it is said at once.
+        """Open the store of a server that has never had standbys: it needs nobody's word.
+
+        The note of the standbys may have been lost together with the store, so `start` decides whether damage ends the server.
 
         Raises:
-            FolderInUse, LogDamaged, StoreBroken: it cannot start.
+            FolderInUse: it cannot start.
         """
         self._options, self._directory = options, directory
         self._group = options.group or directory.node
         self._server: Server | None = None
         if self._group == directory.node and read_note(options.folder) is None:
-            self._server = Server(options, directory)
+            try:
+                self._server = Server(options, directory)
+            except (LogDamaged, StoreBroken) as error:
+                log.warning("the store cannot be used: %s", error.line())
 
     async def start(self) -> None:
         """Serve, if the directory says that these names are kept here, or by nobody."""
