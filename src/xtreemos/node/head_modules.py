@@ -7,6 +7,7 @@ request waits for an import.
 from __future__ import annotations
 
 from xtreemos.aem.manager import driver
+from xtreemos.fabric.store import deletion, ledger
 from xtreemos.node.backup import core_record, schedule
 from xtreemos.node.core import guarding, old_logins, recovery, sealing
 from xtreemos.node.sites import registry
@@ -21,11 +22,13 @@ __all__ = [
     "applications",
     "conditions",
     "core_record",
+    "deletion",
     "driver",
     "end_dates",
     "excerpt_server",
     "guarding",
     "job_ends",
+    "ledger",
     "old_logins",
     "outbox",
     "personal_data",

@@ -19,7 +19,7 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.natsserver import GATE, ServerConfig, gate_env
-from xtreemos.fabric.store import damage, ledger, replicas
+from xtreemos.fabric.store import damage, replicas
 from xtreemos.fabric.stream import api
 from xtreemos.fabric.sysaccount import SystemAccount
 
@@ -136,6 +136,8 @@ class FabricStore:
 
     async def _note_ends(self, config: ServerConfig) -> None:
         """A lone server syncs each write before it counts it. It may count a durable topic's message without writing it."""
+        from xtreemos.fabric.store import ledger
+
         ends = {
             f"{stream.account}/streams/{stream.name}": row[config.name].last_seq
             for stream, row in (await self._system.replicas()).items()
