@@ -56,7 +56,9 @@ class Summed(NamedTuple):
 
     def sum_of(self, row: str) -> str:
         """A time counts in whole milliseconds, because versions of SQLite print fractions differently."""
-        parts = (f"CAST({row}.{one} * 1000 AS INTEGER)" if one.endswith("_at") else f"{row}.{one}" for one in self.values)
+        milliseconds = "CASE WHEN typeof({0}) IN ('text', 'blob') THEN {0} ELSE CAST({0} * 1000 AS INTEGER) END"
+        columns = (f"{row}.{one}" for one in (*self.key, *self.values))
+        parts = (milliseconds.format(one) if one.endswith("_at") else one for one in columns)
         return "crc32(CAST(" + " || ',' || ".join(f"quote({part})" for part in parts) + " AS BLOB))"
 
     def schema(self) -> dict[str, str]:
