@@ -34,7 +34,7 @@ OF_NATS = Fate("", "the tests of the fabric's stores damage it")
 _KINDS = {
     RESTORED: """grid.json node/node.json node/reservations.json node/*.secret node/vo/*/*.secret node/owner.key node/fabric/*.pem
         node/fs/*/mrc/signing.key node/fs/*/standby/*/signing.key node/fs/*/osd/osd-disk.json node/vo/*/attributes.json
-        node/core-backup.json node/vo/*/former-certificates node/stopped-at node/vo/*/isolated""",
+        node/core-backup.json node/vo/*/former-certificates node/stopped-at node/vo/*/isolated node/vo/*/site/*.pem""",
     LIMITING: "node/lending.json node/policy.cedar node/paused node/pause-at",
     GRANTING: "node/tags node/balance node/cluster-owners node/folders.json node/vo/*/head-consent.json node/trusts",
     OPTIONAL: """node/grow.json node/fs/*/mrc/group.json node/fs/*/standby/*/group.json node/cluster.json
@@ -53,7 +53,7 @@ _KINDS = {
         node/vo/*/site/backups/*""",
     Fate("stores", "`xos health` names a broken chain; a missing end is noticed only in xosd's own log"): """node/vo/*/*.jsonl
         node/fs/*/*/audit*.jsonl node/fs/*/standby/*/audit*.jsonl""",
-    REWRITTEN: """bin/* node/services.json node/fabric/nats.conf node/ssh/*/* node/vo/*/site/*.pem node/vo/*/site/nats.conf
+    REWRITTEN: """bin/* node/services.json node/fabric/nats.conf node/ssh/*/* node/vo/*/site/nats.conf
         node/fs/*/mrc/lock node/fs/*/standby/*/lock node/fs/*/standby/*/port node/folders.lock node/vo/*/shut
         node/contact-* node/vo/*/contact-* node/job-addresses node/vo/*/audit.damaged node/vo/*/audit.accepted""",
     Fate("stores", "refused if it is needed"): "node/grow/*/*.json node/grow/*/*.snapshot",

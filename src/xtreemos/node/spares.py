@@ -95,7 +95,7 @@ FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     "owner.key": (KEY, lambda path: serialization.load_pem_private_key(path.read_bytes(), None)),
     "vo/*/node.secret": (KEY, lambda path: load_credential(path.parent)),
     "vo/*/issuing.secret": (KEY, lambda path: authority_keys.IssuingKeys(authority_keys.load_vo(path.parent)).check()),
-    "fabric/*.pem": (KEY, _words),
+    **dict.fromkeys(("fabric/*.pem", "vo/*/site/*.pem"), (KEY, _words)),
     "fs/*/osd/osd-disk.json": (KEY, _json),
     **{f"{server}/signing.key": (KEY, _signing_key) for server in _SERVERS},
     **{f"{server}/group.json": (OPTIONAL_RECORD, _json) for server in _SERVERS},

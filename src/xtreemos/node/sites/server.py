@@ -9,7 +9,7 @@ import time
 
 from xtreemos.fabric.natsserver import ServerConfig, TlsFiles, write_config
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import remove_with_spare, write_atomically
 from xtreemos.node import daemons
 from xtreemos.node.config import NodeConfig, load_node
 from xtreemos.node.core import certificate
@@ -45,7 +45,7 @@ def keep_running(paths: NodePaths, config: NodeConfig, files: HeadFiles, record:
     has_new_keys = server.tls.ca.exists() and not record.keys.grid.has_ca(server.tls.ca.read_text())
     if has_new_keys:  # the CA's file is replaced only after this, so that a crash repeats it
         stop(paths, files)
-        server.tls.cert.unlink(missing_ok=True)
+        remove_with_spare(server.tls.cert)
         if server.jwt_dir.exists():
             shutil.rmtree(server.jwt_dir)
     pem = server.tls.cert.read_bytes() if server.tls.cert.exists() else b""
