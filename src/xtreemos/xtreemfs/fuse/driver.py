@@ -185,7 +185,7 @@ class Session(Notifications):
     async def finish(self) -> None:
         """Read no more; return when all that was read is answered, but for a program that waits for a lock."""
         self._count(FULL_BYTES)
-        self._start_queued(lambda _request: True)
+        self.start_all_requests()
         while busy := [row.task for row in self._waiting.values() if row.table is not self._lock_waits]:
             if stuck := (await asyncio.wait(busy, timeout=STANDSTILL_S))[1]:
                 self._count(-FULL_BYTES)  # they may wait for the kernel, and that for pages to be written back
@@ -193,7 +193,7 @@ class Session(Notifications):
                     await asyncio.wait(stuck)
                 finally:
                     self._count(FULL_BYTES)
-                    self._start_queued(lambda _request: True)
+                    self.start_all_requests()
 
     async def close(self) -> None:
         """Stop reading, cancel what is not answered (its callers get EIO), close the descriptor.
@@ -365,6 +365,7 @@ class Session(Notifications):
 
     def abort(self, is_wanted: Callable[[SlowRequest], bool], number: int) -> list[asyncio.Future[Any]]:
         """Cancel the handlers of some requests without grace, for the errno `number`. Return their tasks."""
+        self.start_all_requests()
         now_s = self._loop.time()
         found = [waiting for waiting in self._waiting.values() if is_wanted(waiting.as_slow(now_s))]
         for waiting in found:
@@ -398,6 +399,10 @@ class Session(Notifications):
     def _start_queued(self, is_wanted: Callable[[m.Request], bool]) -> None:
         for opcode, request in self._turns.take_out(lambda item: is_wanted(item[1])):
             self._dequeue(opcode, request)
+
+    def start_all_requests(self) -> None:
+        """Call the handlers of all requests that wait for their user's turn, so that fencing overlooks none."""
+        self._start_queued(lambda _request: True)
 
     def start_requests_of(self, nodeid: int) -> None:
         """Call the handlers of an inode's requests that have been read, and wait for their user's turn."""

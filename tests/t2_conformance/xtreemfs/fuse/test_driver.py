@@ -461,7 +461,7 @@ def test_a_users_request_overtakes_the_flood_of_another(monkeypatch):
     run(scenario())
 
 
-@pytest.mark.parametrize("occasion", ["recall", "hand-over", "close", "interrupt"])
+@pytest.mark.parametrize("occasion", ["recall", "fencing", "hand-over", "close", "interrupt"])
 def test_no_queued_request_is_forgotten(occasion):
     async def scenario():
         slow = Slow()
@@ -471,6 +471,8 @@ def test_no_queued_request_is_forgotten(occasion):
             assert await fake.is_silent()
             if occasion == "recall":
                 session.start_requests_of(7)
+            elif occasion == "fencing":
+                session.abort(lambda _request: False, errno.EIO)
             elif occasion == "interrupt":
                 assert all(map(session.interrupt, (queued, flood[0])))
                 assert (await fake.hear())[:2] == (flood[0], errno.EINTR)

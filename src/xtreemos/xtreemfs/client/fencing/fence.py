@@ -143,6 +143,7 @@ class Fence:
             await asyncio.gather(*(self._fence_mappings(uid, self._opened_by(uid, handles)) for uid in users))
             kernel, outside = self._client.kernel, self._outside_jobs(handles)
             if kernel is not None:
+                kernel.start_all_requests()
                 threads = {call.pid: call.uid for call in kernel.slow_requests() if _is_change(call)}
                 shared = await asyncio.gather(*(self._shared_by(uid, thread, outside) for thread, uid in threads.items()))
                 holders = {thread for thread, found in zip(threads, shared, strict=True) if found}
