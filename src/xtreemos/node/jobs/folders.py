@@ -36,7 +36,8 @@ DISK_PART = 10
 FOLDER_BYTES = 16 << 10  # the blocks of a folder with one line of output
 STRAY_S = 600.0
 SAVE_S = 60.0
-"""For so long, output that waits for its copy in the home is not deleted to free space."""
+SCARCE_BYTES = 1 << 30
+"""Output that waits for its copy in the home is deleted to free space only after SAVE_S, and if less than this is free."""
 SWEEP_S = 120.0
 SPARED_SWEEP_S = 5.0  # after a sweep that has spared much output for its copy
 UNSWEPT_PART = 32
@@ -86,7 +87,9 @@ def beyond_bound(
     folders: Iterable[Folder], now_at: float, free_bytes: int, owners: Callable[[], Mapping[str, Hashable]]
 ) -> list[str]:
     """Return the keys of the output that must go for its size. `owners` returns the member of each key, and is called only then."""
-    counted = sorted((one for one in folders if not one.is_being_saved(now_at)), key=lambda one: one.size_bytes)
+    is_scarce = free_bytes < SCARCE_BYTES
+    deletable = (one for one in folders if not (one.is_being_saved(now_at) if is_scarce else one.is_unsaved))
+    counted = sorted(deletable, key=lambda one: one.size_bytes)
     total_bytes = sum(one.size_bytes for one in counted)
     excess_bytes = total_bytes - (free_bytes + total_bytes) // FREE_PART
     if excess_bytes <= 0:

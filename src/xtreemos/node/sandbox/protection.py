@@ -6,12 +6,12 @@ A job with `--memory` cannot exceed its booking, and must not be killed for the 
 book, so other users may use the rest until it is needed. Three rules make that safe:
 
 - Each user's control group has a limit, which leaves the bookings of other users some headroom. A greedy user reaches that limit
-  before the node reaches its own, and the kernel then kills within that group.
+  before the node reaches its own, and the kernel then kills within that group. No limit falls below what its user already holds.
 - A booked job that grows quickly does reach the node's limit. The kernel then kills the process with the highest score, which is its
   share of the limit in thousandths plus its `oom_score_adj`. Any process without a booking scores above every booked one, and the
   processes of the user who is furthest above his bookings score highest.
-- Files in memory outlive the process that the kernel kills, so the kernel would go on to the booked job. They must therefore fit into
-  the memory that nobody has booked, or the node kills their whole job.
+- Files in memory outlive the process that the kernel kills, so the kernel would go on to the booked job. They must therefore leave the
+  bookings of other users room to grow, or the node kills their whole job.
 
 Children may book the memory of their parents again, or they would wait for each other. While bookings thus exceed the node, the
 borrowed memory counts only once, and the kernel keeps the borrower's jobs together out of the memory that other users have booked.
@@ -51,6 +51,8 @@ UNBOOKED_BYTES_MIN: Final = 64 << 20
 """Each user may use so much without a booking, or no shell could start on a node whose memory is all booked."""
 HEADROOM_PART: Final = 10
 """The unused memory of bookings stays free up to this fraction of the node's limit."""
+GROWTH_BYTES: Final = 2 << 30
+"""Files in memory leave bookings at least so much room, because a job may allocate that between two passes."""
 VICTIM_SCORE: Final = 1000
 INTERVAL_S: Final = 0.5
 KILLED_MAX: Final = 256
@@ -143,10 +145,12 @@ def memory_limits(bookings: Sequence[Booking], held: Mapping[Account, Holding], 
 
 
 def choose_hoarder(bookings: Sequence[Booking], held: Mapping[Account, Holding], capacity_bytes: int) -> Account | None:
-    """Return the user with the most shared memory beyond his bookings, if such memory reaches into the bookings of other users."""
+    """Return the user with the most shared memory beyond his bookings, if other users' bookings may soon need that memory."""
     booked = _by_account(without_borrowed(bookings, capacity_bytes))
     excess = Counter({account: one.shared_bytes for account, one in held.items()}) - booked
-    if excess.total() <= max(capacity_bytes - booked.total(), UNBOOKED_BYTES_MIN):
+    unused = booked - Counter({account: one.memory_bytes for account, one in held.items()})
+    lent_bytes = max(0, unused.total() - max(capacity_bytes // HEADROOM_PART, GROWTH_BYTES))
+    if excess.total() <= max(capacity_bytes - booked.total() + lent_bytes, UNBOOKED_BYTES_MIN):
         return None
     ((account, _excess_bytes),) = excess.most_common(1)
     return account if booked[account] < booked.total() else None
@@ -260,8 +264,12 @@ class Enforcer:
         memory = memory_limits(bookings, held, self._capacity_bytes)
         threads = sum(one.threads for one in held.values())
         wanted = dict.fromkeys(self._limits, self._idle)
+        borrowers = borrowers_limits(bookings, self._capacity_bytes)
         for account, one in held.items():
-            wanted[account] = Limits(None, memory.get(account), thread_limit(threads - one.threads, self._threads_max))
+            limit_bytes = memory.get(account)
+            if limit_bytes and limit_bytes < one.memory_bytes and account not in borrowers:  # the scores protect the others
+                limit_bytes = (self._limits.get(account) or self._idle).memory_bytes
+            wanted[account] = Limits(None, limit_bytes, thread_limit(threads - one.threads, self._threads_max))
         errors: list[Exception] = []
         for account, limits in wanted.items():
             if limits != self._limits.get(account) and account != postponed:

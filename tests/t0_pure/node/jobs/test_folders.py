@@ -47,3 +47,8 @@ def test_a_full_disk_costs_no_small_output_and_none_that_is_being_saved():
     ended = [Folder("small.1", 0.0, True, 1000), Folder("fresh.1", 0.0, True, 1 << 30, is_unsaved=True)]
     assert beyond_bound(ended, 1.0, 0, dict) == []
     assert beyond_bound(ended, 100.0, 0, dict) == ["fresh.1"]
+
+
+def test_the_only_copy_of_large_output_stays_until_the_disk_is_nearly_full():
+    ended = [Folder("unsaved.1", 0.0, spooled=True, size_bytes=5 << 30, is_unsaved=True)]
+    assert [beyond_bound(ended, 100.0, free_bytes, dict) for free_bytes in (1 << 30, 1 << 29)] == [[], ["unsaved.1"]]

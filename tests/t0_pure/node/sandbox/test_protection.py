@@ -102,6 +102,12 @@ def test_files_in_memory_must_fit_into_the_memory_that_nobody_has_booked(users, 
     assert choose_hoarder(*node_of(users), 1000 << 20) == hoarder
 
 
+@pytest.mark.parametrize(("used_gib", "hoarder"), [(0, None), (40, None), (50, ALICE)])
+def test_files_in_memory_may_use_the_unused_memory_of_a_large_booking(used_gib, hoarder):
+    held = {BOB: Holding(used_gib << 30), ALICE: Holding(3 << 30, shared_bytes=3 << 30)}
+    assert choose_hoarder([Booking("booked", BOB, 58 << 30), Booking("other", ALICE, 0)], held, 58 << 30) == hoarder
+
+
 @pytest.mark.parametrize("booked", [1, 100, 300, 500, 833, 1000])
 def test_the_smallest_process_without_a_booking_is_killed_before_a_booked_one_of_any_size(booked):
     bookings = [Booking("booked", BOB, booked), Booking("greedy", BOB, 0), Booking("modest", ALICE, 0)]
