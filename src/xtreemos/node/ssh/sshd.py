@@ -37,8 +37,8 @@ from xtreemos.foundation.linux.process_exit import start_ticks
 from xtreemos.foundation.paths import NodePaths, vo_ports
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
 from xtreemos.foundation.util.async_tasks import Tasks
-from xtreemos.foundation.util.shares import may_take
 from xtreemos.foundation.util.atomic_files import lacks_space, write_atomically
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.component import Component
 from xtreemos.node.ssh import leftovers
 from xtreemos.node.ssh.leftovers import HANG_UP_S, POLL_S, processes_in
