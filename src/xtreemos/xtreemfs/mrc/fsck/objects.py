@@ -386,8 +386,8 @@ def _removed_snapshots(seen: Picture, state: State, columns: Columns) -> Iterato
             continue
         name, root = seen.volumes[volume].record.name, make_ino(volume, ROOT_NUMBER)
         text = f"{name}:/.snapshots/{row.name}: this snapshot was removed after the backup of this metadata"
-        older = {osd for osd in columns.rows if (osd, volume) in holders and columns.since.get(osd, 0) <= row.made_ns // 10**9}
-        if columns.silent or any((volume, number) not in columns.removed.get(osd, ()) for osd in older):
+        agree = [(volume, number) in columns.removed.get(osd, ()) for osd in columns.rows if (osd, volume) in holders]
+        if columns.silent or not (agree and all(agree)):
             yield Finding(text, root, remedy="a removed snapshot may be unreadable: remove it again with `xos fs snapshot VOLUME NAME --remove`")
         else:
             yield Finding(text, root, "it is removed again", Problem(text, partial(_drop_snapshot, volume=volume, name=row.name)))

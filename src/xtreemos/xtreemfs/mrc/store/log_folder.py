@@ -35,6 +35,10 @@ class LogFolder(FolderDisk):
         super().__init__(folder / "log")
         self._marker = folder / MARKER
         self._last, self._last_bytes = self._read_marker()
+        if (
+            self._last in self.names()
+        ):  # a killed server may have left records in the page cache, which the store is about to commit
+            sync_path(self._folder / self._last)
 
     def _read_marker(self) -> tuple[str, int]:
         """A missing or damaged marker names no segment."""
