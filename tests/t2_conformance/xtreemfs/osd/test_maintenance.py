@@ -20,7 +20,7 @@ from xtreemos.xtreemfs.osd.model import PARTS, Key, data_name, part_of, sums_nam
 from xtreemos.xtreemfs.osd.passthrough import PassthroughDescriptors
 
 OTHER = Key(KEY.ino + 1, 0)
-DISK_FAILS = pytest.mark.log_warnings("a disk of this OSD failed|failed: Input/output error|is damaged")
+DISK_FAILS = pytest.mark.log_warnings("a disk of this OSD failed|failed: Input/output error|is damaged|cannot be set right")
 
 
 @pytest.fixture(autouse=True)
