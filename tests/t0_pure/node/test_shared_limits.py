@@ -89,6 +89,6 @@ def test_a_limit_ends_with_the_last_job_of_its_user():
 
 
 def test_the_start_of_a_booked_job_sets_no_limit_below_the_memory_that_another_user_holds():
-    groups = mocked(bob=Holding(250 * MIB))
+    groups = mocked(alice=Holding(300 * MIB), bob=Holding(280 * MIB))
     Enforcer(groups, 600 * MIB, 1000).enforce(BOOKED_AND_GREEDY)
     assert {call.args[0]: call.args[1].memory_bytes for call in groups.limit_account.call_args_list}[BOB] is None

@@ -90,6 +90,7 @@ class UsageStore:
             # A total that a VO has heard of must survive a power cut: the VO would ignore later use until the total is reached again.
             self._db.execute("PRAGMA synchronous = EXTRA")
             self._db.executescript(SCHEMA)
+            databases.check(self._db)
             if any(databases.changed_rows(self._db, table) for table in _SUMMED):
                 raise databases.DamagedError("a value has changed")
             with self._db as db:
@@ -105,7 +106,6 @@ class UsageStore:
 
     def _check(self) -> None:
         """Raise now for damage that would fail every later call. Rows of earlier releases have no checksums, so the values are decoded too."""
-        databases.check(self._db)
         self.mark()
         for (blob,) in self._db.execute("SELECT totals FROM total").fetchall():
             _totals(blob)

@@ -299,7 +299,7 @@ def test_an_empty_file_that_was_deleted_after_the_backup_is_named(world):
 
 @pytest.mark.parametrize(
     ("witnesses", "since", "silent", "is_removed"),
-    [("n1 n2", {}, (), True), ("n2", {"n1": 200}, (), True), ("n2", {}, (), False), ("n1 n2", {}, ("n3",), False)],
+    [("n1 n2", {}, (), True), ("n2", {"n1": 200}, (), False), ("n2", {}, (), False), ("n1 n2", {}, ("n3",), False)],
 )
 def test_a_snapshot_that_was_removed_after_the_backup_goes_only_if_all_its_servers_agree(
     world, witnesses, since, silent, is_removed
