@@ -204,6 +204,18 @@ def test_a_node_has_so_many_sessions_and_those_that_expired_give_way(tmp_path, m
     run(tmp_path, work)
 
 
+def test_a_node_that_calls_the_session_of_another_node_dead_is_served_and_ends_nothing(tmp_path):
+    """A machine that has become the core node by a restore names the sessions that it had under its former name."""
+
+    async def work(grid):
+        former = await grid.client()
+        grid.server.worker.opening.nodes[former.id] = "n3"
+        await grid.client(dead=(former.id,))
+        assert not grid.server.worker.opening._core.leasing.table.is_spent(former.id)
+
+    run(tmp_path, work)
+
+
 def test_what_one_message_says_of_leases_is_bounded_and_a_refused_opening_leaves_nothing(tmp_path, monkeypatch):
     async def work(grid):
         alice = await grid.client()

@@ -71,7 +71,6 @@ GRANTS: Final = Kind(None, is_edited=True, is_permission=True)
 """The file may admit more, so every deletion holds. The owner is told of one that no daemon has seen."""
 MARK: Final = Kind(Moment.COLD_START)
 """The file is empty, and only xosd makes and removes it."""
-CONSENT: Final = Kind(None, is_permission=True)
 
 
 def _json(path: Path) -> object:
@@ -103,7 +102,7 @@ FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     **dict.fromkeys(("vo/*/former-certificates", "stopped-at"), (RECORD, _words)),
     "vo/*/isolated": (MARK, _words),
     **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "trusts.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
-    "vo/*/head-consent.json": (CONSENT, _json),
+    "vo/*/head-consent.json": (GRANTS, _json),
     **dict.fromkeys(("policy.cedar", "lending.json", "paused", "pause-at"), (LIMITS, _words)),
     **dict.fromkeys(("tags", "balance", "cluster-owners", "folders.json", "trusts"), (GRANTS, _words)),
 }

@@ -172,7 +172,11 @@ def test_a_damaged_node_heals_and_nothing_is_lost(trial, group, how):
 
     if (trial.state / "node/repairs").exists():
         until(lambda: any("were repaired" in one["text"] for one in trial.problems()), "`xos health` reports the repairs", 60)
-    for words in NAMED.get((group, how), ()):
+    if has_lost_consent := how == "delete" and "node/vo/demo/head-consent.json" in damaged:  # the node has dropped its backups
+        assert "head-consent.json was deleted" in (trial.state / "node/repairs").read_text()
+        trial.root("xos site allow s1")
+        until(lambda: not grid.sh("xos vo backup demo", user=None, node=VICTIM).returncode, "the node is a head again", 150)
+    for words in () if has_lost_consent else NAMED.get((group, how), ()):
         until(lambda words=words: any(words in one["text"] for one in trial.problems()), f"`xos health` says: {words}", 90)
     trial.wait_healthy()
     trial.check_files(VICTIM)

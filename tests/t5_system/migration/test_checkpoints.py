@@ -178,7 +178,7 @@ def test_a_killed_job_keeps_its_checkpoint_and_goes_on_with_its_old_program_and_
     assert said[0] == "xos: the job's last checkpoint is kept; resume from it with `xos restart JOB`", said
     assert (said[1], said[-1]) == ("A1 B A2", "2"), said
     assert "xos: script, sim have changed since the checkpoint; the job resumes with the old versions" in said
-    assert any(line.startswith("xos: shared is not rolled back") for line in said), said
+    assert any(line.startswith("xos: warning: shared is not rolled back") for line in said), said
 
 
 @pytest.mark.integrity

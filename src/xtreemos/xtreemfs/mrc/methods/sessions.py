@@ -146,8 +146,7 @@ class Opening:
             raise HostileRequest("that is no session id, or too much is claimed")
         self._check_node(call, m.client, node)
         for client in m.dead:
-            if client != m.client and client in self.nodes:
-                self._check_node(call, client, node)
+            if client != m.client and self.nodes.get(client) == node:  # a machine that was another node before names its sessions too
                 core.leasing.feed(table.Close(client))
         if m.client not in self.nodes:
             self._make_way(node)
