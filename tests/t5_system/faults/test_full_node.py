@@ -46,8 +46,14 @@ def test_a_node_outlives_a_full_disk_and_goes_on_by_itself(grid, small):
 @pytest.mark.integrity
 def test_a_job_whose_output_does_not_fit_on_the_disk_is_no_success(grid, small):
     job = grid.out("xos sub --node n2 -- head -c 100M /dev/zero").strip()
-    until(lambda: "is full" in grid.out("xos status", node="n2"), "the output fills the disk")
-    until(lambda: grid.sh("pgrep -x head", user=None, node="n2").returncode, "the program has ended")
+    assert grid.sh(f"xos wait {job}").returncode == 75
+    assert "has filled your share of the node's disk" in grid.out(f"xos stat {job} | tr -d '\\0'")
+    assert "is full" not in grid.out("xos status", node="n2")
+
+    job = grid.out("xos sub --node n2 -- sh -c 'sleep 777; head -c 32K /dev/zero; sleep 778; true'").strip()
+    until(lambda: not grid.sh("pgrep -xf 'sleep 777'", user=None, node="n2").returncode, "the program runs")
+    grid.out(f"cat /dev/zero >{STATE}/others 2>&-; pkill -xf 'sleep 777'", user=None, node="n2")
+    until(lambda: not grid.sh("pkill -xf 'sleep 778'", user=None, node="n2").returncode, "the program has written")
     grid.out(f"mount -o remount,size=400M {STATE}", user=None, node="n2")
     assert grid.sh(f"xos wait {job}").returncode == 75
     assert "output was lost: No space left on device (the node's fault)" in grid.out(f"xos stat {job} | tr -d '\\0'")

@@ -86,9 +86,8 @@ def test_a_start_without_end_is_given_up_by_killing_what_is_still_there(tmp_path
     make_fifo(tmp_path / "fifo", 0)
     (tmp_path / "pid").write_text(str(container))
     fake = Later(calls=[], spawn=lambda *_, is_new: runtime)
-    job = jobd.Job(
-        fake, fake, fake, fake, StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"}), print
-    )
+    request = StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"})
+    job = jobd.Job(fake, fake, fake, fake, fake, request, print)
     job.start([], print)
     fake.last("call_later")[2]()
     assert not killed, "the machine may have stood still, so a grace period follows the timeout"
