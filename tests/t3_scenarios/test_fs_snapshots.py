@@ -95,6 +95,19 @@ def test_a_snapshot_shows_what_was_there_and_is_in_no_listing(grid):
     refused(errno.ENOENT, os.stat, a / ".snapshots")
 
 
+def test_the_folder_of_snapshots_keeps_its_name_while_another_node_changes_the_top_folder(grid):
+    """The kernel refuses a backup's bind mount of a snapshot if a folder above the snapshot has lost its name."""
+    a, b = grid.paths
+    snapshot(grid, "kept")
+    folder = os.open(a / ".snapshots", os.O_PATH)
+    try:
+        os.setxattr(b, "user.k", b"v")  # this recalls the whole top folder
+        assert os.readlink(f"/proc/self/fd/{folder}") == str(a / ".snapshots")
+    finally:
+        os.close(folder)
+        remove(grid, "kept")
+
+
 @pytest.mark.integrity
 def test_bytes_stay_as_they_were_whatever_becomes_of_the_file(grid):
     a, b = grid.paths

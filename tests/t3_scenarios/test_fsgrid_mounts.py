@@ -338,6 +338,26 @@ def test_a_working_folder_keeps_its_name_whatever_others_change_around_it(grid, 
     assert walker.wait(30) == 0
 
 
+def test_a_working_folder_keeps_its_name_if_that_name_was_absent_a_moment_ago(two, background):
+    here, there = two
+    assert not (here / "sub").exists()
+    os.setxattr(there, "user.k", b"1")  # this recalls the whole directory; the kernel then keeps no names of its folders
+    assert not (here / "sub").exists()
+    (there / "sub").mkdir()
+    sitter = background("os.chdir(a[0])" + SIT, here / "sub")
+    assert where(sitter) == str(here / "sub")
+    os.setxattr(there, "user.k", b"2")
+    assert where(sitter) == str(here / "sub")
+
+
+def test_a_name_that_was_absent_is_found_after_a_recall_of_its_whole_directory(two):
+    here, there = two
+    assert not (here / "f").exists()
+    os.setxattr(there, "user.k", b"v")
+    (there / "f").touch()
+    assert (here / "f").exists()
+
+
 def test_who_works_below_a_folder_that_another_node_moves_is_told_where_that_is_now(two, background):
     here, there = two
     for folder in ("a/in", "b/in", "full/x"):

@@ -52,7 +52,7 @@ class NameNotes:
         return self._count < NOTES_MAX
 
     def note(self, now_s: float, folder: int, name: bytes, *, is_folder: bool = False) -> None:
-        """The kernel may remember this name (or its absence) from now on; `is_folder`: it stands for a folder itself."""
+        """The kernel may remember this name (or its absence) from now on; `is_folder`: it may stand for a folder itself."""
         names = self._young.setdefault(folder, {})
         self._count += name not in names
         names[name] = Note(now_s, is_folder)
@@ -62,7 +62,7 @@ class NameNotes:
         return self._find(folder, name) is not None
 
     def is_folder(self, folder: int, name: bytes) -> bool:
-        """Whether the kernel may remember this name, and that as a folder's."""
+        """Whether the kernel may remember this name, and a folder may have it."""
         note = self._find(folder, name)
         return note is not None and note.is_folder
 
@@ -102,7 +102,8 @@ class KernelNames:
         until_s = max(kernel.contended_until_s, kernel.recalled_until_s * is_folder)
         if not self._core.has_epochs or now < until_s or not names.has_room(now):
             return 0
-        names.note(now, folder.ino, name, is_folder=is_folder)
+        # A folder can take an absent name without a new note: `.snapshots`, or one whose name the kernel may not keep.
+        names.note(now, folder.ino, name, is_folder=is_folder or inode is None)
         if inode is not None and is_folder and inode.kernel.lookups > 1:
             kernel.note_reassured(now)
         return session.valid_ns()
