@@ -338,18 +338,20 @@ class Named(Kernel):
 def test_folders_keep_their_names_when_all_of_a_directory_is_called_back_once_late_answers_are_taken_over():
     async def work():
         folder, below = (Inode(ino, Attr(ino, 0o040755, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)) for ino in (INO, INO + 1))
+        file = Inode(INO + 2, Attr(INO + 2, 0o100644, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1))
         kernel = Named()
         recall, session = recall_of(kernel, folder), SimpleNamespace(valid_ns=lambda: 1)
         names = recall._names
 
         def answer():
-            return names.valid_ns(session, folder, b"file"), names.valid_ns(session, folder, b"below", below)
+            return names.valid_ns(session, folder, b"file", file), names.valid_ns(session, folder, b"below", below)
 
         folder.kernel.length.relies, below.kernel.lookups = False, 2
         assert answer() == (1, 1)
+        assert names.valid_ns(session, folder, b"absent") == 1
         answered_s = now_s()
         await recall.invalidate(INO, Level.NONE, (), again=False)
-        assert {name: kept for name, (kept, _at_s) in kernel.told.items()} == {b"file": False, b"below": True}
+        assert {name: kept for name, (kept, _at_s) in kernel.told.items()} == {b"file": False, b"below": True, b"absent": True}
         assert kernel.told[b"below"][1] >= answered_s + TAKEN_OVER_S - 0.01
         assert answer() == (1, 0), "it asks for folders each time, so the next recall need not wait"
         kernel.told.clear()
