@@ -125,7 +125,10 @@ xos site list --json
 xos vo resource invite --json
 xos vo token list --json
 xos vo node revoke-tokens --json
+xos reserve --node n1 --cpus 0.1 --time 10m
 """
+"""The scheduler may put the first reservation on either node. The last line gives root's commands on n1 a reservation to show."""
+
 AS_ROOT = """
 xos whoami
 xos status --json
