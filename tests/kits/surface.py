@@ -39,7 +39,7 @@ PREPARE = """
 cd
 xos sub -- sh -c 'xos event step 1; echo out; exit 3' >ended; xos wait $(cat ended)
 xos sub --node n1 -- sh -c 'echo up; exec sleep 1000' >live; until xos logs $(cat live) | grep -q up; do sleep 0.1; done
-xos sub --name wiki --port 8080 -- sleep 1000
+xos sub --node n2 --name wiki --port 8080 -- sleep 1000
 printf '[one]\\nrun = "true"\\n' >steps.toml; xos flow steps.toml </dev/null
 echo text >file; sync file
 xos stat $(cat live) && until xos stat --json $(cat live) | tr -d ' \\n' | grep -q '"points":.{'; do sleep 0.1; done
@@ -140,6 +140,8 @@ xos vo audit demo --json
 xos vo backup demo --json
 xos vo create second --admin alice --json
 """
+ADDED_OPTIONS = {"xos vo audit demo --json": "-n 1000"}
+"""Options that are not part of the recorded subject. The last 20 decisions of n1 vary with the placement of the jobs."""
 
 
 def parse(text: str) -> Surface:
@@ -190,7 +192,7 @@ def options_in(help_text: str) -> set[str]:
 
 
 def _outcome(grid: Grid, line: str, user: str | None) -> set[str]:
-    done = grid.sh(f"cd; {line}", user=user)
+    done = grid.sh(f"cd; {line} {ADDED_OPTIONS.get(line, '')}", user=user)
     values = []
     if done.returncode == 0 and "--json" in line:
         text, decoder = done.stdout.decode().strip(), json.JSONDecoder()
