@@ -8,6 +8,7 @@ import mmap
 import os
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -131,6 +132,25 @@ def test_files_that_were_made_ahead_are_lost_for_who_made_them_and_more_can_be_m
             path.touch()
             write_through(path, b"new")
         assert [read_there(path, 5) for path in new] == [b"new"] * len(new)
+
+
+@pytest.mark.log_warnings(".")
+def test_a_new_file_whose_first_fsync_waits_for_the_lost_disk_is_written_to_the_new_disk():
+    """The MRC has its provisional size by then, which says nothing about the former disk."""
+    with FsGrid(mounts=2, verbose=False, policy=VolumePolicy(ahead=True)) as grid, ThreadPoolExecutor() as pool:
+        here, there = (path / "folder" for path in grid.paths)
+        here.mkdir()
+        (here / "old").touch()
+        write_through(here / "old", b"old")
+        grid.osds[0].kill()
+        with (here / "new").open("wb", buffering=0) as file:
+            file.write(b"new")
+            synced = pool.submit(os.fsync, file.fileno())
+            lose_disk(grid.osds[0])
+            synced.result()
+        assert is_lost(lambda: write_through(here / "old", b"x")), "its size is provisional too, but its bytes had arrived"
+        assert is_lost((there / "old").read_bytes)
+        assert (there / "new").read_bytes() == b"new"
 
 
 @pytest.mark.log_warnings(".")

@@ -313,6 +313,8 @@ class Acquire(Message, frozen=True, array_like=True):
     proof: bytes = b""  # with mode "" the last `Grant.proof`: an MRC that has restarted does not know which users have it open
     resumes: int = 0
     """The epoch of an evicted WRITE lease that this one continues. ESTALE, and nothing is recalled, if another client has had one since."""
+    is_empty: bool = False
+    """None of the writer's bytes has reached an OSD, so a provisional size does not mean that a replaced disk had any."""
 
 
 class Create(Message, frozen=True, array_like=True):

@@ -102,7 +102,7 @@ class Lease:
         self.stood += 1
         self.renew()
 
-    async def ask_anew(self, _inode: Inode) -> None:
+    async def ask_anew(self, _inode: Inode, **_how: bool) -> None:
         """The file is where it was."""
 
     def is_alone(self, _inode: Inode) -> bool:
@@ -516,7 +516,7 @@ def test_a_sync_that_waits_for_an_absent_osd_follows_the_file_to_its_new_replica
                 await asyncio.Event().wait()
             return Answer(["boot", 9, 8], b"", [])
 
-        async def ask_anew(inode):
+        async def ask_anew(inode, **_how):
             inode.layout = Layout(2, 1 << 20, (Replica(("n2",)),))
 
         osd.call, lease.ask_anew = call, ask_anew
@@ -640,7 +640,7 @@ def test_a_read_that_waited_after_a_power_cut_does_not_return_a_replica_that_was
                 raise FuseError(errno.EBUSY)
             return Answer([b"", list(sums_of(node.encode(), 0))], node.encode(), [])
 
-        async def ask_anew(inode):
+        async def ask_anew(inode, **_how):
             asked.append(inode)
             inode.layout = layout_of(1 + (winners != "n1 n2 n3"), winners)
 

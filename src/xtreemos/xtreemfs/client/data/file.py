@@ -408,7 +408,7 @@ class Renewal:
         """Whether what is sent now would be refused, too."""
         return any(not task.done() for task in self._begun.values())
 
-    def begin(self, number: int, striped: StripedFile | CopiedFile, sent: Iterable[asyncio.Future[None]]) -> asyncio.Task[None] | None:
+    def begin(self, number: int, data: FileData, sent: Iterable[asyncio.Future[None]]) -> asyncio.Task[None] | None:
         """Return what bytes that were refused have to wait for. None: they are lost. `sent`: pieces that are with the OSDs."""
         if now_s() > self._renewed_s + RENEWED_S:
             self._renewed_s = math.inf
@@ -416,7 +416,7 @@ class Renewal:
         number = errno.EACCES if number == errno.ESTALE else number  # the MRC says whether an evicted writer may resume
         if number not in self._begun and number in {errno.EACCES, LOST}:
             self._begun[number] = asyncio.ensure_future(
-                self._stand(list(sent)) if number == errno.EACCES else self._outdate(striped, list(sent))
+                self._stand(list(sent)) if number == errno.EACCES else self._outdate(data, list(sent))
             )
         task = self._begun.get(number)
         return None if task is None or task.done() else task
@@ -436,19 +436,20 @@ class Renewal:
             await self._store.leases.stand(self._inode, refused=True)
         self._renewed_s = now_s()
 
-    async def _outdate(self, striped: StripedFile | CopiedFile, sent: list[asyncio.Future[None]]) -> None:
+    async def _outdate(self, data: FileData, sent: list[asyncio.Future[None]]) -> None:
         await asyncio.wait(sent)  # they have shown the same rights
         with contextlib.suppress(FuseError, FsError):
-            await self.outdate(striped)
+            await self.outdate(data)
 
-    async def outdate(self, striped: StripedFile | CopiedFile) -> None:
+    async def outdate(self, data: FileData) -> None:
         """An OSD has no such column, and by our rights it may have had bytes before the OSD's store was made. Get rights that say what the MRC knows now.
 
         Not if we know that it had some, of which the MRC has perhaps not heard: they are lost.
         """
+        striped = data.striped
         await striped.stat()
         if all(striped.lengths[column] for column in striped.filled):
-            await self._store.leases.ask_anew(self._inode)
+            await self._store.leases.ask_anew(self._inode, is_empty=not (data.on_osds_bytes or data.errors))
 
 
 class Shortening:
@@ -786,7 +787,7 @@ class FileData(FileReader):
         self._note_blocks()
 
     def _refused(self, extents: list[Extent], number: int, epoch: int) -> None:
-        renewed = self.renewal.begin(number, self.striped, self._sending)
+        renewed = self.renewal.begin(number, self, self._sending)
         if renewed is not None:
             self._take_back(extents)
             if renewed not in self._sending:

@@ -94,8 +94,8 @@ class FileLeases(Protocol):
         `refused`: an OSD has refused those that we have. Its clock may have been set forward, then they are over before their time.
         """
 
-    async def ask_anew(self, inode: Attributes) -> None:
-        """Replace the rights to the file by fresh ones. FuseError."""
+    async def ask_anew(self, inode: Attributes, *, is_empty: bool = False) -> None:
+        """Replace the rights to the file by fresh ones. `is_empty`: see `messages.Acquire`. FuseError."""
 
     def is_alone(self, inode: Attributes) -> bool:
         """Whether nobody else writes the file, also if others want to."""

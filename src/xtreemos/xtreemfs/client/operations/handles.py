@@ -443,7 +443,7 @@ class Leases:
                     if error.errno == LOST:
                         outdated = True
                         data = client.data_of(inode)
-                        await data.renewal.outdate(data.striped)
+                        await data.renewal.outdate(data)
                     else:
                         tries = TRIES
                         refused.add(version)

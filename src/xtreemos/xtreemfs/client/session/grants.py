@@ -138,13 +138,15 @@ class Grants:
                 await self.ask_anew(inode)
 
     @following_moves
-    async def ask_anew(self, inode: Attributes) -> None:
+    async def ask_anew(self, inode: Attributes, *, is_empty: bool = False) -> None:
         """Also while the lease is being recalled: what it covers the MRC answers at once."""
         session = self._session_of(inode.ino)
         level = Level.WRITE if session.holder.epoch(inode.ino) else Level.READ
-        await self.acquire(session, inode.ino, None, level, "")
+        await self.acquire(session, inode.ino, None, level, "", is_empty=is_empty)
 
-    async def acquire(self, session: Session, ino: int, q: Request | None, level: Level, mode: str, end: int = 0) -> Inode:
+    async def acquire(
+        self, session: Session, ino: int, q: Request | None, level: Level, mode: str, end: int = 0, *, is_empty: bool = False
+    ) -> Inode:
         """Get a capability (and, if nothing is in the way, the lease) by the rights of the asker, to make the file `end` bytes long.
 
         `mode` "": by the rights of its openers.
@@ -158,7 +160,7 @@ class Grants:
             q,
             ino,
             "mrc.acquire",
-            lambda who: messages.Acquire(who, ino, level, mode, end=end, proof=proof),
+            lambda who: messages.Acquire(who, ino, level, mode, end=end, proof=proof, is_empty=is_empty),
             messages.Grant,
             again=True,
         )

@@ -390,8 +390,13 @@ class Core:
             inode.attr(), int(given.level), given.epoch, b"", None, link, named, given.cache, int(given.shared), given.watched
         )
 
-    def open_grant(self, client: str, node: str, inode: Inode, given: Given, layout: Layout | None, rights: int, *, checked: bool = True) -> Grant:
-        """Return a grant with capability and layout, as far as `rights` go. Unless they were `checked` just now, the capability ends as the last one did."""
+    def open_grant(
+        self, client: str, node: str, inode: Inode, given: Given, layout: Layout | None, rights: int, *, checked: bool = True, is_empty: bool = False
+    ) -> Grant:
+        """Return a grant with capability and layout, as far as `rights` go. Unless they were `checked` just now, the capability ends as the last one did.
+
+        `is_empty`: see `messages.Acquire`.
+        """
         level = max(given.level, given.shared)
         capability = key = b""
         if layout is not None and inode.is_file and rights and level and not inode.flags & LOST:
@@ -405,6 +410,7 @@ class Core:
             ino, snapshot = self._bytes_of(inode.ino, writes=mode == "w")
             if layout.encrypted:
                 key = encryption.file_key(self.keys.of_group(volume_of(ino), ino), ino)
+            stored = replace(inode, size=0) if is_empty and mode == "w" and self.state.is_provisional(inode.ino) else inode
             capability = self.signer.capability(
                 Capability(
                     vo=self.vo,
@@ -417,7 +423,7 @@ class Core:
                     layout_version=layout.version,
                     quota_bytes=layout.stored(self._reach(inode)) if mode == "w" else 0,
                     expires_at=(now_s if checked else self._writable_at.get(client, {}).get(inode.ino, self._began_at)) + CAPABILITY_S,
-                    since=self.columns_since(inode, layout, now_s) if self.takes_since.get(client) else (),
+                    since=self.columns_since(stored, layout, now_s) if self.takes_since.get(client) else (),
                     snapshot=snapshot,
                 ),
                 keeps=not snapshot or keeps_snapshots(layout, self.directory.state.osds),

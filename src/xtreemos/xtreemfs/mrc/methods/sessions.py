@@ -340,7 +340,7 @@ class Opening:
 
             def finish(given: tuple[Given, ...]) -> p.Grant:
                 if found.is_file:
-                    grant = core.open_grant(client, node, found, given[0], layout, rights)
+                    grant = core.open_grant(client, node, found, given[0], layout, rights, is_empty=alone and m.is_empty)
                     return msgspec.structs.replace(grant, resumed=resumed, abandoned=abandoned)
                 return core.grant(found, given[0], link=core.state.cold(m.ino).link)
 
