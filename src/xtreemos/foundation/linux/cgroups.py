@@ -118,7 +118,7 @@ def _write(path: Path, text: str) -> None:
 def _read(path: Path | str) -> str:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(fd, 1 << 20).decode()
+        return b"".join(iter(lambda: os.read(fd, 1 << 16), b"")).decode()  # a list of processes comes one page per read
     finally:
         os.close(fd)
 
@@ -128,13 +128,18 @@ def _table(text: str) -> dict[str, int]:
     return dict(zip(words[::2], map(int, words[1::2]), strict=True))
 
 
-def _table_unless_gone(path: str) -> dict[str, int]:
+def read_unless_gone(path: Path | str) -> str:
+    """Return a file of a control group, or "" if the group was removed before or during the read."""
     try:
-        return _table(_read(path))
+        return _read(path)
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ENODEV):
-            return {}
+            return ""
         raise
+
+
+def _table_unless_gone(path: str) -> dict[str, int]:
+    return _table(read_unless_gone(path))
 
 
 class Cgroups:
@@ -448,12 +453,7 @@ class Cgroups:
 
     def pids(self, group: Group) -> list[int]:
         """Process ids of the job's whole tree as seen from here; [] when the group is gone."""
-        try:
-            return [int(pid) for pid in _read(f"{group.v2}/cgroup.procs").split()]
-        except OSError as error:
-            if error.errno in (errno.ENOENT, errno.ENODEV):
-                return []
-            raise
+        return [int(pid) for pid in read_unless_gone(f"{group.v2}/cgroup.procs").split()]
 
     def kill(self, group: Group) -> None:
         """KILL every process of the group at once; nothing can fork away from it."""
@@ -481,12 +481,7 @@ class Cgroups:
 
     def is_populated(self, group: Group) -> bool:
         """Whether the group has a process, even a killed one whose memory the kernel is still freeing."""
-        try:
-            return _table(_read(group.v2 / "cgroup.events")).get("populated") == 1
-        except OSError as error:
-            if error.errno in (errno.ENOENT, errno.ENODEV):
-                return False
-            raise
+        return _table_unless_gone(f"{group.v2}/cgroup.events").get("populated") == 1
 
     def remove(self, group: Group) -> bool:
         """Remove empty groups. False: something still lives in one (or is being buried); ask again."""

@@ -1,9 +1,13 @@
 """Control groups, on a tree of plain files."""
 
+import errno
+import os
+
 import pytest
 
 from xtreemos.foundation.linux.cgroup_paths import Account
-from xtreemos.foundation.linux.cgroups import Cgroups, Group, Limits
+from xtreemos.foundation.linux.cgroups import Cgroups, Group, Limits, read_unless_gone
+from xtreemos.node.checkpoint.migration.rebalancer import runnable
 
 
 @pytest.mark.parametrize(
@@ -90,3 +94,20 @@ def test_the_limit_of_threads_is_reported_only_after_a_refusal(tmp_path, version
     group = Group("j.1", tmp_path) if version == 2 else Group("j.1", tmp_path / "v2", (("pids", tmp_path),))
     assert Cgroups("n1", tmp_path, {}).reached_threads_max(group) == reached
     assert Cgroups("n1", tmp_path, {}).reached_threads_max(group, refusals_before=refusals) == 0
+
+
+def test_a_list_of_processes_is_read_whole_although_the_kernel_gives_one_page_per_read(tmp_path, monkeypatch):
+    (tmp_path / "cgroup.procs").write_text(listed := "".join(f"{pid}\n" for pid in range(2000)))
+    read = os.read
+    monkeypatch.setattr(os, "read", lambda fd, _count: read(fd, 4096))
+    assert read_unless_gone(tmp_path / "cgroup.procs") == listed
+
+
+def test_a_group_that_is_removed_during_the_read_has_no_runnable_threads(tmp_path, monkeypatch):
+    def removed(_fd, _count):
+        raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
+
+    (tmp_path / "cgroup.threads").write_text(f"{os.getpid()}\n")
+    assert runnable(tmp_path) == 1
+    monkeypatch.setattr(os, "read", removed)
+    assert runnable(tmp_path) == 0

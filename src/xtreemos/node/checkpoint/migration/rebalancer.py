@@ -23,6 +23,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import NodeState, Request
 from xtreemos.errors import XosError
+from xtreemos.foundation.linux.cgroups import read_unless_gone
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.node import owner_settings
 from xtreemos.node.checkpoint.image.dump_restore import LOOKED_AT_MAX, Checkpointer
@@ -46,10 +47,9 @@ Stays = Callable[[RunningAttempt, XosError], Awaitable[None]]
 def runnable(group: Path) -> int:
     """Count the threads of a control group that run or wait for a core."""
     count = 0
-    with contextlib.suppress(FileNotFoundError):
-        for thread in (group / "cgroup.threads").read_text().split():
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                count += Path(f"/proc/{thread}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+    for thread in read_unless_gone(group / "cgroup.threads").split():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            count += Path(f"/proc/{thread}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
     return count
 
 
