@@ -616,6 +616,16 @@ def test_only_the_untouched_files_of_a_killed_attempt_fail_a_retry_within_the_jo
     assert leftovers(capfd) == named
 
 
+def test_a_file_from_the_clock_tick_in_which_a_failed_attempt_began_is_its_leftover(bench, capfd):
+    bench.run(
+        "[a]\nrun = 'mkdir -p d; [ -e d/half ] || { touch d/half; exit 1; }'\nmakes = 'd'\n[b]\nrun = 'true'\nneeds = 'a'", code=1
+    )
+    (mark,) = bench.home.rglob("*.open")
+    os.utime(mark, ns=((bench.home / "d/half").stat().st_ctime_ns,) * 2)
+    bench.run(code=1)
+    assert leftovers(capfd) == ["d/half"]
+
+
 @pytest.mark.parametrize("more", ["makes = 'd'\ncount = 2", "makes = 'd'\nreads = 'd'"])
 def test_no_file_that_a_task_shares_or_reads_is_blamed_on_its_failed_attempt(bench, capfd, more):
     bench.sh("mkdir d")

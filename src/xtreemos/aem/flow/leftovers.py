@@ -16,10 +16,12 @@ NAMES_MAX: Final = 10
 
 _OPEN: Final = '"$_m.open"'
 """A file that exists from the first attempt after the task's last success until the next success."""
+_BEGAN: Final = f'"$(date -r {_OPEN} -Ins) -0.000000001 seconds"'
+"""The moment before `_OPEN` was created. A file system's clock moves in steps, so a leftover may be exactly as old as that file."""
 _FIND: Final = f"""\
 _find() {{
   [ ! -d "$_f" ] || _f=${{_f%/}}/
-  [ ! -e "$_f" ] || find "$_f" -name {MARKS} -prune -o ! -type d -cnewer {_OPEN} "$@"
+  [ ! -e "$_f" ] || find "$_f" -name {MARKS} -prune -o ! -type d -newerct {_BEGAN} "$@"
 }}"""
 """Applies an action of `find` to the leftovers in the output `$_f`. The ctime counts, because programs such as tar set the mtime."""
 _MOVE: Final = r"""_move() {
@@ -28,9 +30,7 @@ _MOVE: Final = r"""_move() {
   printf 'xos: the unfinished files of %s were moved to %s/unfinished/\n' "${_f#./}" "${_m%/*}" >&2
 }"""
 """The files go beside the marks, where a later step that searches the outputs does not find them."""
-_LIST: Final = (
-    rf"""_l=; _list() {{ _own _find \( -newer {_OPEN} -printf '%T@ %p\0' -o -printf '%C@ %p\0' \) | tr '\n\0' '?\n' | sort -u; }}"""
-)
+_LIST: Final = rf"""_l=; _list() {{ _own _find \( -newermt {_BEGAN} -printf '%T@ %p\0' -o -printf '%C@ %p\0' \) | tr '\n\0' '?\n' | sort -u; }}"""
 """Lists the leftovers with the time of their last write. chmod changes the ctime, which therefore counts only if the mtime was set back."""
 _NAME_UNCHANGED: Final = rf"""[ -z "$_l" ] ||
   _l=$({{ printf '%s\n' "$_l"; _list; }} | sort | uniq -d | sed -n '1,{NAMES_MAX}s|^[^ ]* \(\./\)*| |p' | tr -d '\n')
