@@ -118,7 +118,10 @@ def _write(path: Path, text: str) -> None:
 def _read(path: Path | str) -> str:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return b"".join(iter(lambda: os.read(fd, 1 << 16), b"")).decode()  # a list of processes comes one page per read
+        data = b""
+        while page := os.read(fd, 1 << 16):  # a list of processes comes one page per read
+            data += page
+        return data.decode()
     finally:
         os.close(fd)
 
