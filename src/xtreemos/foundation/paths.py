@@ -59,7 +59,6 @@ def standby_ports(place: int, vos: int) -> range:
     return range(first, first + 3) if first > max(vo_ports(vos - 1).sshd, SSHD_PORT + 5) else range(0)
 
 
-@lru_cache(maxsize=1024)
 def is_everywhere(path: str, user: str, vo: str) -> bool:
     """Tell whether a path is in the user's home or in a volume of the VO, and so the same on every node."""
     from xtreemos.names import unix_name  # only here: every command imports this module
@@ -67,6 +66,7 @@ def is_everywhere(path: str, user: str, vo: str) -> bool:
     return f"{path}/".startswith((f"/home/{unix_name(user, vo)}/", f"{GRID_FILES}/{vo}/"))
 
 
+@lru_cache(maxsize=1024)
 def below(folder: Path, *names: str) -> Path:
     """Join a path that every start of a job needs. pathlib would parse and format it each time."""
     return folder.joinpath(*names)
