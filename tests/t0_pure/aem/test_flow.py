@@ -169,6 +169,14 @@ def test_what_is_due(known, files, due):
     assert {name: which for name, which in plan.Plan(FLOW, known, changed).due(failed=True).items() if which} == due
 
 
+@pytest.mark.parametrize(("late_ms", "due"), [(10, []), (100, [0])])
+def test_a_task_without_outputs_may_change_its_program_within_a_clock_tick_of_its_assumed_end(late_ms, due):
+    known = tasks(tidy={"started_at": 1, "exit": {"code": 0, "ended_at": 3}})
+    program = plan.Inputs(changed={frozenset(): plan.Change(7 * 10**9 + late_ms * 10**6, "fit")})
+    files = dataclasses.replace(SAME["tidy"], common=program, marks={0: plan.Mark(5 * 10**9, 5 * 10**9)})
+    assert plan.Plan(FLOW, known, SAME | {"tidy": files}).due(failed=True)["tidy"] == due
+
+
 def test_a_machine_without_the_files_takes_no_step_with_inputs_for_done():
     assert plan.Plan(FLOW, tasks(), SEEN.files).due(failed=True) == {"fetch": [], "fit": [0, 1], "report": [0], "tidy": [0]}
 

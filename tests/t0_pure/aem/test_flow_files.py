@@ -16,7 +16,7 @@ from xtreemos.aem.agent.runs.submission import outage
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.detached.model import NoManager
 from xtreemos.aem.detached_options import FlowStep
-from xtreemos.aem.flow import command, confined, disk, file, released, script, wrapper
+from xtreemos.aem.flow import command, confined, disk, file, plan, released, script, wrapper
 from xtreemos.aem.jobspec import ARGV_BYTES_MAX
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
@@ -106,8 +106,9 @@ class Bench:
         record = {"code": done.returncode, "ended_at": time.time()}
         self.rows[step.name, index] = JobStatus(job=spec.job, state="ended", exit=record, step=step, seq=seq, started_at=began)
         self.ran.append(f"{step.name}{index or ''}")
-        # A task within one step of this file system's clock ends, for the flow, its whole run time after its mark.
-        while (self.home.parent / "probe").stat().st_mtime < record["ended_at"] + max(0.02, record["ended_at"] - began):
+        # If the mark has no end, the flow adds the whole run time and the clock's lag to the mark's time.
+        assumed_end_at = record["ended_at"] + (record["ended_at"] - began) + plan.CLOCK_LAG_NS_MAX / 1e9
+        while (self.home.parent / "probe").stat().st_mtime < assumed_end_at:
             self.tick()
 
     async def write(self, _text):

@@ -27,6 +27,8 @@ STATES = ("running", "waiting", "failed", "skipped", "due", "done")
 """Of the tasks of one step the first of these counts. `skipped`: a step that it needs failed; `due`: the next `xos flow` submits it."""
 DIGEST_FORMAT = "2:"
 """Digests without this beginning are those of `released`."""
+CLOCK_LAG_NS_MAX = 20_000_000
+"""A local file's timestamp may be that of the kernel's last tick. The slowest kernels tick every 10 ms, and a tick can come late."""
 
 
 class Change(NamedTuple):
@@ -231,7 +233,7 @@ class Plan:
         if mark is None or _is_released(row):
             began_ns = int(1e9 * (row.started_at or row.submitted_at or 0))
             return began_ns, began_ns + took_ns
-        return mark.began_ns, mark.ended_ns if mark.ended_ns > mark.began_ns else mark.began_ns + took_ns
+        return mark.began_ns, mark.ended_ns if mark.ended_ns > mark.began_ns else mark.began_ns + took_ns + CLOCK_LAG_NS_MAX
 
     def _by_others(self, inputs: Inputs) -> tuple[Change, Change]:
         """Return the latest write and the latest change of any kind that came after the end of the file's makers."""
