@@ -24,8 +24,7 @@ COMMANDS = {  # the script, its number of jobs, and how often it is tried at mos
 }
 BOUNDS = {  # Python calls, sent messages and syncs for each job; all loaded modules outside the standard library
     "start": {"agent": (1100, 1, 0, 610), "xosd": (1410, 7, 0, 915), "jobd": (460, 9, 0, 59)},
-    # jobd's fifth message reports that the spare sandbox is ready again. Only a user's first submissions have no spare.
-    "submission": {"agent": (3000, 6, 0, 610), "xosd": (3400, 8, 2, 915), "jobd": (560, 5, 1, 59)},
+    "submission": {"agent": (3000, 6, 0, 610), "xosd": (3400, 8, 2, 915), "jobd": (560, 4, 1, 59)},
     # These have more room, since timing decides how many tasks share a message or a sync.
     "task": {"agent": (150, 0.3, 0, 610), "xosd": (800, 1.2, 0.8, 915), "jobd": (200, 3, 0.6, 59)},
 }
