@@ -16,12 +16,13 @@ from xtreemos.aem.agent.runs.submission import outage
 from xtreemos.aem.agent.runs.submission.description import describe
 from xtreemos.aem.detached.model import NoManager
 from xtreemos.aem.detached_options import FlowStep
-from xtreemos.aem.flow import command, confined, disk, file, plan, released, script, wrapper
+from xtreemos.aem.flow import command, confined, disk, file, released, script, wrapper
 from xtreemos.aem.jobspec import ARGV_BYTES_MAX
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.names import task_id, task_index
+from xtreemos.transfer.copies.tree import TICK_NS
 
 
 class Bench:
@@ -106,8 +107,8 @@ class Bench:
         record = {"code": done.returncode, "ended_at": time.time()}
         self.rows[step.name, index] = JobStatus(job=spec.job, state="ended", exit=record, step=step, seq=seq, started_at=began)
         self.ran.append(f"{step.name}{index or ''}")
-        # If the mark has no end, the flow adds the whole run time and the clock's lag to the mark's time.
-        assumed_end_at = record["ended_at"] + (record["ended_at"] - began) + plan.CLOCK_LAG_NS_MAX / 1e9
+        # If the mark has no end, the flow adds the whole run time and a clock tick to the mark's time.
+        assumed_end_at = record["ended_at"] + (record["ended_at"] - began) + TICK_NS / 1e9
         while (self.home.parent / "probe").stat().st_mtime < assumed_end_at:
             self.tick()
 

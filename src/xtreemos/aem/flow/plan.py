@@ -20,6 +20,7 @@ from xtreemos.aem.flow.file import Flow, Step
 from xtreemos.aem.flow.makers import Part
 from xtreemos.aem.status import JobStatus
 from xtreemos.names import task_index
+from xtreemos.transfer.copies.tree import TICK_NS
 
 Tasks = dict[str, dict[int, JobStatus]]
 """Step -> number of the task -> row of its latest job."""
@@ -27,8 +28,6 @@ STATES = ("running", "waiting", "failed", "skipped", "due", "done")
 """Of the tasks of one step the first of these counts. `skipped`: a step that it needs failed; `due`: the next `xos flow` submits it."""
 DIGEST_FORMAT = "2:"
 """Digests without this beginning are those of `released`."""
-CLOCK_LAG_NS_MAX = 20_000_000
-"""A local file's timestamp may be that of the kernel's last tick. The slowest kernels tick every 10 ms, and a tick can come late."""
 
 
 class Change(NamedTuple):
@@ -233,7 +232,7 @@ class Plan:
         if mark is None or _is_released(row):
             began_ns = int(1e9 * (row.started_at or row.submitted_at or 0))
             return began_ns, began_ns + took_ns
-        return mark.began_ns, mark.ended_ns if mark.ended_ns > mark.began_ns else mark.began_ns + took_ns + CLOCK_LAG_NS_MAX
+        return mark.began_ns, mark.ended_ns if mark.ended_ns > mark.began_ns else mark.began_ns + took_ns + TICK_NS
 
     def _by_others(self, inputs: Inputs) -> tuple[Change, Change]:
         """Return the latest write and the latest change of any kind that came after the end of the file's makers."""

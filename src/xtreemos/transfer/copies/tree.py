@@ -20,6 +20,7 @@ SHARED: Final = "folder-"
 LOG: Final = ".attempts"
 CHUNK_BYTES: Final = 1 << 20
 TICK_NS: Final = 20_000_000
+"""A local file's timestamp may be that of the kernel's last tick. The slowest kernels tick every 10 ms, and a tick can come late."""
 SUSPECT_NS: Final = range(315_748_800 * 10**9, 315_752_400 * 10**9, 1000)
 """The local times of results that may be incomplete. They are among those of `foundation.datemarks`."""
 FOLDER: Final = "d"
