@@ -12,10 +12,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from kits.mrc import until
+from kits.mrc import Client, until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, flip, hasten
 from xtreemos.errors import TryLater
+from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.checksums import sums_of
 from xtreemos.xtreemfs.directory.disk_rules import Zones
 from xtreemos.xtreemfs.errors import LOST, FsError
@@ -202,6 +203,24 @@ def test_a_file_whose_only_replica_went_with_its_disk_is_named_and_no_snapshot_o
             assert health.paths == (("vol/f", "repair fails: the replica on n1 went with its disk"),)
 
     with_osds(tmp_path, use, "n1")
+
+
+def test_a_replica_that_went_with_its_disk_is_replaced_although_a_writer_is_away(tmp_path, monkeypatch):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            ino = await world.write("f", b"x" * 100)
+            writer = Client(await rpc.connect_unix(osds.folder / "mrc.sock"))
+            await writer.open(copies=True, since=True)
+            await writer.acquire(ino)
+            writer.cut()
+            with no_repair(monkeypatch):
+                await lose_disk(world, "n1", "all")
+                await until(lambda: not world.server.core.leasing.table.is_live(writer.id))
+            await until(path_of(osds, ino, "n1").exists)
+            await world.wait_health(is_whole)
+            await world.check_all()
+
+    with_osds(tmp_path, use, "n1", "n2")
 
 
 @pytest.mark.parametrize("lost", ["its disk", "its column and its mark"])

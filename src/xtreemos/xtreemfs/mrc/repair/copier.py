@@ -181,7 +181,7 @@ class Copier:
         if file is not None and replica is not None and await self._is_gone(file, replica):
             others = [other for other in self._readable(file) if other != replica and not await self._is_gone(file, other)]
             if others:
-                await self._give_up(file, Lack(len(others), 0, replica.osds), is_empty=len(replica.osds) == 1)
+                await self._give_up(file, Lack(len(others), 0, replica.osds), is_gone=True)
         await self._heal(ino, osd)
 
     async def _is_gone(self, file: File, replica: Replica) -> bool:
@@ -244,12 +244,14 @@ class Copier:
         numbers = (row.number for row in past.of_volume(kv, volume) if after < row.number <= until and not row.going)
         return any(past.has(kv, number, ino) for number in numbers)
 
-    async def _give_up(self, file: File, lack: Lack, *, is_empty: bool = False) -> None:
-        """Give up replicas that are not needed; `is_empty`: they have nothing to lose. XosError: not now."""
-        core, ino = self._core, file.inode.ino
+    async def _give_up(self, file: File, lack: Lack, *, is_gone: bool = False) -> None:
+        """Give up replicas that are not needed; `is_gone`: one replica, of which a column went with its disk. XosError: not now."""
+        core, ino, is_empty = self._core, file.inode.ino, is_gone and len(lack.instead) == 1
         if not is_empty:
             await self._verify(file, [replica for replica in file.layout.replicas if not set(replica.osds) & set(lack.instead)])
-        await self._ask_back(ino, lack.instead)
+        await self._ask_back(ino, lack.instead, is_gone=is_gone)
+        if is_gone and (now := self.find(ino)) is not None and now.layout.osds.isdisjoint(lack.instead):
+            return  # the fence of an evicted writer has struck the replica out
         if not is_empty:
             await self._compare_lengths(file, lack.instead)
         if core.leasing.table.is_written(ino) or (now := self.find(ino)) is None or now.layout != file.layout:
@@ -272,11 +274,12 @@ class Copier:
                 if await self._missing.length(osd, ino, column) > shortest:
                     raise FsError(errno.EIO, f"the replica on {osd} has bytes that another one lacks")
 
-    async def _ask_back(self, ino: int, going: Collection[str]) -> None:
-        """Recall a file from its writer. A writer that is away keeps it, unless its machine seems to be lost with a copy."""
+    async def _ask_back(self, ino: int, going: Collection[str], *, is_gone: bool = False) -> None:
+        """Recall a file from its writer. A writer that is away keeps the file, unless a replica is lost with its machine or `is_gone`."""
         core, table = self._core, self._core.leasing.table
         if table.is_written(ino):
-            await core.leasing.withdraw([ino], GIVE_BACK_S, needed=bool(set(going) & set(self._fleet(volume_of(ino)).lost)))
+            is_lost = is_gone or bool(set(going) & set(self._fleet(volume_of(ino)).lost))
+            await core.leasing.withdraw([ino], GIVE_BACK_S, needed=is_lost)
         writers = core.state.writers_of(ino)
         if writers and not table.is_written(ino) and core.state.find_inode(ino) is not None:
             # At once: after a restart of ours a client that writes no more would be in the way of readers, and of their next writes.
