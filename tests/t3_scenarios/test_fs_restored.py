@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import shutil
 
@@ -13,6 +14,7 @@ from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
 from xtreemos.xtreemfs.protocol.health import AskHealth
+from xtreemos.xtreemfs.protocol.replicas import AskRemoved
 from xtreemos.xtreemfs.protocol.snapshots import MakeSnapshot, RemoveSnapshot
 
 pytestmark = pytest.mark.integrity
@@ -187,12 +189,18 @@ def test_files_and_snapshots_that_were_removed_after_the_backup_are_lost_and_not
             (here / name).write_bytes(OLD)
         sync_mount(here)
         _change_snapshot(grid, "mrc.snapshot", MakeSnapshot)
-        restore = back_up_metadata(grid)
+        with (here / "kept").open("r+b", buffering=0) as file:  # the backup names a writer that never returns
+            file.write(OLD)
+            os.fsync(file.fileno())
+            restore = back_up_metadata(grid)
         records = {path: path.read_bytes() for path in grid.directory.glob("volume.*.json")}
         (here / "deleted").unlink()
         _change_snapshot(grid, "mrc.rmsnapshot", RemoveSnapshot)
         grid.mounts[0].stop()
         wait_for(lambda: _deleted(grid, 1), "the deletion")
+        (volume,) = (json.loads(record) for record in records.values())
+        question = calls.params(AskRemoved(((volume["id"], volume["snapshots_until"]),)))
+        wait_for(lambda: ask(grid.osd_socket("n2"), "osd.removed", question), "the removal of the snapshot on n2")
         grid.mrc.kill()
         grid.osds[0].kill()
         shutil.rmtree(grid.folder / "disk-n1")
@@ -206,6 +214,7 @@ def test_files_and_snapshots_that_were_removed_after_the_backup_are_lost_and_not
             return {name: count for name, count in found.items() if count}
 
         wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
+        wait_for(lambda: any((grid.folder / "disk-n1").glob("**/columns/*/*.00")), "the new replica of the kept file")
         wait_for(lambda: counts() == {"all": 2, "lost": 2}, "a lost file, a lost snapshot, and no need of repair")
 
 
