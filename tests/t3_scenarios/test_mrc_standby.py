@@ -128,6 +128,7 @@ def test_a_member_whose_scrub_finds_a_changed_name_is_copied_anew(tmp_path, monk
             await group.until(lambda: group.record.node != GROUP)
             group.begin(GROUP)
         await group.until(lambda: any("is made anew" in line and "checksum" in line for line in caplog.messages))
+        await group.until(lambda: b"report-3" not in path.read_bytes())  # until then the primary may report the former copy
         await group.until(
             lambda: (server := group.running[group.record.node].server) and server.shipping.status()["copies"].get(victim)
         )
