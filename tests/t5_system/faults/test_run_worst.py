@@ -163,6 +163,8 @@ def test_a_killed_jobd_ends_programs_with_a_word_and_75_and_retried_ones_start_a
     twice = "mkdir retried/{0} 2>/dev/null && {{ echo READY; exec sleep 300; }}; echo $XOS_NODE; exit {1}"
     plain = _begin(grid, "xos run --node n2 -- sh -c 'echo READY; exec sleep 300'")
     retried = _begin(grid, f"xos run --node n2 --retry 1 -- sh -c '{twice.format('run', 7)}'")
+    unread = _begin(grid, "xos run --node n2 -- sh -c 'echo READY; head -c 200000 /dev/zero'")
+    until(lambda: re.search("exit 0 .*head -c 200000", grid.out("xos ps -a")), "the job whose output nobody reads has exited")
     given_up, again = (
         grid.out(f"xos sub --node n2 {retry} -- sh -c '{twice.format(name, code)}'").strip()
         for name, retry, code in (("lost", "", 8), ("sub", "--retry 1", 9))
@@ -172,6 +174,8 @@ def test_a_killed_jobd_ends_programs_with_a_word_and_75_and_retried_ones_start_a
     out, said = plain.communicate(timeout=60)
     said = NOTE.sub(b"", said)
     assert (plain.returncode, out, said.count(b"\n"), b"jobd died" in said) == (75, b"", 1, True), said
+    _out, said = unread.communicate(timeout=60)
+    assert (unread.returncode, b"its last output was lost" in said) == (75, True), said
     out, said = retried.communicate(timeout=60)
     assert (retried.returncode, out) == (7, b"n2\n"), said
     assert said.endswith(b"xos: started again on node n2\n"), "the node is up, so none of its files is away"

@@ -122,6 +122,14 @@ def test_nobody_reading_makes_the_job_wait_and_nothing_is_lost(kit, client):
 
 
 @pytest.mark.integrity
+def test_an_exit_is_marked_only_while_its_output_is_unsent(kit, client):
+    job = kit.start(client, sh("echo last"))
+    until(lambda: state_of(client, job)["state"] == "exited")
+    assert state_of(client, job)["exit"]["unsent"]
+    assert "unsent" not in collect(client, client.open("attach", {"job": job})).exit
+    assert "unsent" not in state_of(client, job)["exit"]
+
+
 def test_output_resumes_by_offset_after_the_client_is_cut_mid_stream(kit):
     first = kit.client()
     job = kit.start(first, sh("i=0; while [ $i -lt 300000 ]; do echo line $i; i=$((i+1)); done"))
@@ -632,7 +640,8 @@ def test_jobs_of_a_dead_jobd_are_ended_and_recorded_as_lost():
         client = kit.client()
         job = kit.start(client, ["sleep", "1000"])
         ended = kit.start(client, sh("exit 6"))
-        until(lambda: state_of(client, ended)["state"] == "exited")
+        unsent = [kit.start(client, sh("echo last >&2"), stdio=stdio) for stdio in ("pipes", "pty")]
+        until(lambda: all(state_of(client, one)["state"] == "exited" for one in (ended, *unsent)))
         procs = procs_of(kit, job)
         kit.kill_jobd()
         client.close()
@@ -640,6 +649,7 @@ def test_jobs_of_a_dead_jobd_are_ended_and_recorded_as_lost():
         client = kit.client()
         rows = {row["job"]: row["exit"] for row in client.call("list")}
         assert (rows[job]["reason"], rows[job]["code"], rows[ended]["code"]) == ("jobd died", None, 6)
+        assert [(rows[one]["reason"], rows[one]["code"]) for one in unsent] == [("jobd died", None)] * 2
         assert not any(Path(f"/proc/{pid}").exists() and "sleep" in Path(f"/proc/{pid}/cmdline").read_text() for pid in procs)
         assert not group_exists(kit, job)
         assert client.call("attach", {"job": job})["exit"]["reason"] == "jobd died"

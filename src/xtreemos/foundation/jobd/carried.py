@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import functools
 import os
+import select
 import struct
 import termios
 from collections.abc import Callable, Mapping
@@ -221,6 +222,17 @@ class Carried:
     def is_drained(self) -> bool:
         """Whoever is attached has all output. Looked at twice: the first look may be torn."""
         return all(one.is_dropped or (one.is_through and one.is_end_sent) for _look in range(2) for one in self.streams()[STDOUT:])
+
+    def has_unsent_output(self) -> bool:
+        """Tell whether an ended job has written bytes that nobody has acknowledged. The checks follow the path of a byte."""
+        pipes = select.poll()  # unlike FIONREAD, it sees the bytes that a terminal has only queued
+        for number in self._fds.keys() & OUTPUTS:
+            pipes.register(self._fds[number], select.POLLIN)
+        for _pipe, events in pipes.poll(0):
+            if events & select.POLLIN:
+                return True
+        outputs = self.streams()[STDOUT:] + self.streams()[STDOUT:]  # the first look may be torn
+        return any(not one.is_dropped and (one.is_staging or one.base != one.end) for one in outputs)
 
     def written(self) -> list[int]:
         """Return the ends of the outputs with all that the job has written by now, as far as there is room."""

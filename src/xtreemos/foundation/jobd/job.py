@@ -72,6 +72,7 @@ from xtreemos.foundation.jobd.model import (
     SAVED_NAME,
     STDERR,
     STDIN,
+    UNSENT,
     BadRequest,
     Busy,
     NoSpare,
@@ -177,6 +178,7 @@ class Job:
         self._carried: Carried | None = None
         self._when_started: Callable[[XosError | None], None] | None = None
         self._settled = False  # the exit record is on disk
+        self._unsent: dict[str, bool] = {}  # see `UNSENT`
         self._attachment: Attachment | None = None
         self._told_closed: Attachment | None = None  # it has heard that the job reads no more
         self._looked_for: Attachment | None = None  # it hears, or has heard, that the job has read its first input
@@ -457,8 +459,10 @@ class Job:
                     self._announce(self)
                     self._tell_state()
                 case Persist(record):
+                    if record.code is not None and not record.reason and self._carried and self._carried.has_unsent_output():
+                        self._unsent = {UNSENT: True}
                     try:
-                        persist(self.folder, "exit.json", record.to_wire(), durable=self.request.stdio is Stdio.SPOOL)
+                        persist(self.folder, "exit.json", record.to_wire() | self._unsent, durable=self.request.stdio is Stdio.SPOOL)
                     except OSError as error:  # a full disk: nobody may hear of the end before it is safe, so it waits
                         print(f"jobd: exit of {self.request.job} is not written yet: {error}", file=sys.stderr, flush=True)
                         self._loop.call_later(PERSIST_RETRY_S, partial(self._carry_out, effects[done:]))
@@ -637,6 +641,7 @@ class Job:
             self._looked_for = attachment
             self._tell_if_emptied(attachment, EMPTIED_LOOK_S[0])
         if self._settled and self.machine.exit and (self.machine.has_moved or self._is_drained()):
+            self._unsent = {}
             self._detach(Kind.RESULT, {"exit": self.machine.exit.to_wire()})
 
     def _tell_if_emptied(self, attachment: Attachment, pause_s: float) -> None:
@@ -708,7 +713,7 @@ class Job:
             "stdio": str(self.request.stdio),
             "started_at": self.machine.started_at,
             "attached": self._attachment is not None,
-            "exit": self.machine.exit.to_wire() if self.machine.exit else None,
+            "exit": self.machine.exit.to_wire() | self._unsent if self.machine.exit else None,
             "left": self.machine.left,
             "program_exit": self.machine.program_exit,
             "suspension": msgspec.to_builtins(self.machine.suspension),

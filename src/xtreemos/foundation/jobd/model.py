@@ -35,6 +35,8 @@ SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
 """Sandboxes show these with all that is mounted below, as a site's programs may have a disk of their own. Not /var/lib: container engines mount their guests' files there."""
 RESTORE_SOCKET, RESTORE_LOG = "restore", "restore.log"  # beside the FIFO, during a restore
 LINKS_NAME, RESET_NAME = "other-links", "reset-sockets"  # in a job's folder: the notes of `native/preload/criu.c`
+UNSENT = "unsent"
+"""An exit record has this key while output of a program that has exited by itself is only in jobd's memory."""
 ENOENT = 2
 T = TypeVar("T")
 

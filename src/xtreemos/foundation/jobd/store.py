@@ -17,7 +17,7 @@ from typing import Any
 
 from xtreemos.foundation.jobd.container import Runtime, remove_tree
 from xtreemos.foundation.jobd.job import persist, read_record
-from xtreemos.foundation.jobd.model import ExitRecord
+from xtreemos.foundation.jobd.model import UNSENT, ExitRecord
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.jobd.task import JOURNAL, read_journal
@@ -106,6 +106,8 @@ def recover(jobs_dir: Path, runtime: Runtime) -> dict[str, FormerJob]:
             record = _lost(marker.stat().st_mtime).to_wire()
             with _unless_full():
                 persist(marker.parent, "exit.json", record)
+        elif record.get(UNSENT):  # the output was only in memory
+            record |= {"code": None, "reason": REASON_JOBD}
         found[job] = FormerJob(marker.parent, job, known.get("meta"), record)
         for task in read_journal(marker.parent / JOURNAL):
             ended = task.record

@@ -250,7 +250,7 @@ class PeriodicCheckpoints(JobHook):
         self._of_parts.setdefault(running.key, {})[name] = whose
 
     def tidy(self, running: RunningAttempt) -> None:
-        """An attempt's end is in the store. If its job is over too, remove what nobody will go on from."""
+        """An attempt has ended. If its job is over too, remove what nobody will go on from."""
         of_parts = self._of_parts.pop(running.key, {})
         if (running.keep_s is None and not of_parts) or running.always or running.has_moved or running.why == REASON_FENCED:
             return
@@ -266,10 +266,9 @@ class PeriodicCheckpoints(JobHook):
             if running.reported_to is None or not await running.reported_to.has_read_all():
                 return False
         for _ in range(round(LEASE_S / CONFIRM_LOOK_S)):
-            rows = self._jobs.store.get(running.vo, running.job, running.user)
-            row = next((one for one in rows if (one.attempt, one.cause) == (running.attempt, Cause.EXITED)), None)
-            if row is None or not (running.detached and row.outbox):
-                return row is not None
+            row = self._jobs.recorded_end(running)
+            if row is not None and not (row.cause == Cause.EXITED and running.detached and row.outbox):
+                return row.cause == Cause.EXITED
             await asyncio.sleep(CONFIRM_LOOK_S)
             if running.lease.has_expired:  # the manager also confirms the end of an attempt that it has replaced
                 break

@@ -26,7 +26,6 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.files import refusals
 from xtreemos.node.files.servers import Files
-from xtreemos.node.jobs.attempt_store import AttemptState
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running_attempt import RunningAttempt
@@ -70,6 +69,8 @@ class Results(JobHook, Component):
         self._tasks.cancel()
 
     async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
+        if running.is_of_former_jobd and (recorded := self._jobs.recorded_end(running)):
+            return recorded.exit or record
         reason = record.get("reason")
         is_killed = record.get("signal") in SENT and not _is_dismissed(running, record)
         if reason not in CUT_SHORT and (reason or is_killed):  # it was killed, has moved, or never ran
@@ -111,9 +112,6 @@ class Results(JobHook, Component):
 
     def _after_restart(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
         """Jobd's exit record outlasts a reboot, but a mount's memory does not. Only a success that the store has recorded counts."""
-        rows = self._jobs.store.get(running.vo, running.job, running.user)
-        if recorded := next((one for one in rows if (one.attempt, one.state) == (running.attempt, AttemptState.ENDED)), None):
-            return recorded.exit or record
         if is_success(record) or _is_dismissed(running, record):
             return with_lost_data(record, f"node {self._jobs.node} went down before the job's data had reached the file servers")
         return record

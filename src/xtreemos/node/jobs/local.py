@@ -49,7 +49,7 @@ from xtreemos.foundation.util.async_tasks import Tasks, until_one_ends
 from xtreemos.images.model import remark_on_missing_program
 from xtreemos.node.jobs import auxiliary_jobs, earlier_addresses, eviction_mark, notices
 from xtreemos.node.jobs import folders as jobs_folders
-from xtreemos.node.jobs.attempt_store import AttemptState, NodeStore, Offer, plan_recovery
+from xtreemos.node.jobs.attempt_store import Attempt, AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.node.jobs.checkpoint_origin import Origin
 from xtreemos.node.jobs.groupcommit import DEFER_S, GroupCommit
 from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
@@ -259,6 +259,7 @@ class LocalJobs:
         """Jobd does not know it any more: it occupies nothing."""
         self.live.pop(running.key, None)
         running.drop_line()
+        running.settle_output(is_lost=True)
         self._release(running)
         self.spares.discard(lambda spare: spare.name == running.spare)
 
@@ -296,6 +297,13 @@ class LocalJobs:
             if self._is_dying(running):
                 self.ledger.keep_memory_booked(running, lambda: self._is_dying(running))
             self._beside.start(self._end_at_once(running, record), f"end {running.key}")
+        if record.get("reason") == REASON_JOBD:  # the unsent output went with that jobd
+            running.settle_output(is_lost=self.recorded_end(running) is None)
+
+    def recorded_end(self, running: RunningAttempt) -> Attempt | None:
+        """Return the store's row of an attempt, if that row has the attempt's end."""
+        rows = self.store.get(running.vo, running.job, running.user)
+        return next((one for one in rows if (one.attempt, one.state) == (running.attempt, AttemptState.ENDED)), None)
 
     async def _end_at_once(self, running: RunningAttempt, record: dict[str, Any]) -> None:
         try:
@@ -309,7 +317,7 @@ class LocalJobs:
             self._deferred.pop(running.key, None)
 
     async def _ended(self, running: RunningAttempt, record: dict[str, Any]) -> None:
-        reported, recorded = record, None
+        reported = record
         if running.is_attempt:
             self.hooks.exited(running)
             record = await self.hooks.review(running, record)
@@ -319,16 +327,12 @@ class LocalJobs:
             record = with_lost_data(record, record["reason"])
         if running.spare and _may_leave_data(running, record):
             self.spares.discard(lambda spare: spare.name == running.spare)
-        record = self._with_other_parts(running, record)
-        running.ends(record)
-        cause = Cause.LOST if record.get("reason") == REASON_JOBD or has_lost_data(record) else Cause.EXITED
+        running.ends(self._with_other_parts(running, record))
+        end = _end_of(running)
         if running.is_attempt and not running.detached:  # the end of a detached job is recorded by its hook
-            part = {"part": running.part.index, "part_of": running.part.of} if running.part else {}
-            if part and running.ancestors:
-                part["started_by"] = running.ancestors[-1].job
-            end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record | part)
-            if record is reported and _has_plain_end(running):  # else jobd's record could not replace ours after a crash
-                self._deferred[running.key], recorded = running, self.commit.defer(self.store.ended, [end], time.time())
+            is_plain = running.exit is reported and _has_plain_end(running)  # else jobd's record could not replace ours after a crash
+            if is_plain or (running.unsent is not None and not end.reason):
+                self._deferred[running.key] = running
                 self._tell()
                 await asyncio.sleep(ANSWER_FIRST_S)
             else:
@@ -339,11 +343,13 @@ class LocalJobs:
                     self.record(running, [remark_on_missing_program(image.name, self.node)])
         if running.detached and running.is_attempt and not running.array:
             self._series.note_end(Account(running.vo, running.user), running.started_at)
-        await self.hooks.ended(running, cause)
+        await self.hooks.ended(running, end.cause)
         self._release(running)
         self._tell()
-        if recorded is not None:
-            await recorded
+        if running.key in self._deferred:
+            if running.unsent is not None:  # a success in the store must mean that all output was delivered
+                await running.unsent.wait()
+            await self.commit.defer(self.store.ended, [_end_of(running) if running.has_lost_output else end], time.time())
         if running.detached or running.arrives:
             await self.forget(running)
 
@@ -385,6 +391,7 @@ class LocalJobs:
         for running in ended:
             self.live.pop(running.key, None)
             running.drop_line()
+            running.settle_output(is_lost=True)
             self._forgotten.append(running.key)
         if self._forgetting is None or self._forgetting.done():
             self._forgetting = self._beside.start(self._forget_all(), "forget")
@@ -940,11 +947,12 @@ class LocalJobs:
         if not (isinstance(result, dict) and result.get("exit")):
             return result
         self._begin_end(running, result["exit"])
+        running.settle_output(is_lost=False)
         await wait_reviewed(running, call)
         return result | {"exit": dict(running.verdict or {})}
 
     def former_exit(self, job: str, vo: str, user: str, attempt: int | None) -> dict[str, Any] | None:
-        """Return how a foreground job ended that is here no more: its agent has all its output but may not have heard the end.
+        """Return how a foreground job ended that is here no more. Its agent may not have heard the end.
 
         None if it did not end, is not known here, or is another user's or VO's.
         """
@@ -1041,6 +1049,16 @@ class LocalJobs:
                 why = "has no contact with the " + ("job manager" if running.detached else "job's agent or parent")
             return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {why}")
         return status.having(reason=f"left: {running.left}") if running.left else status
+
+
+def _end_of(running: RunningAttempt) -> Ended:
+    """Return the verdict on an attempt in the form that the store takes."""
+    record = running.verdict or {}
+    cause = Cause.LOST if record.get("reason") == REASON_JOBD or has_lost_data(record) else Cause.EXITED
+    part = {"part": running.part.index, "part_of": running.part.of} if running.part else {}
+    if part and running.ancestors:
+        part["started_by"] = running.ancestors[-1].job
+    return Ended(running.job, running.attempt, cause, record.get("reason") or "", record | part)
 
 
 def _has_plain_end(running: RunningAttempt) -> bool:

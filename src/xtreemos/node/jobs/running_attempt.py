@@ -15,10 +15,11 @@ from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes, parents_in
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
+from xtreemos.aem.status import with_lost_data
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
-from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
-from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_ORPHANED
+from xtreemos.foundation.jobd.model import UNSENT, SuspendedFor, Suspension
+from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_ORPHANED, REASON_UNSENT
 from xtreemos.foundation.values.attempt_names import task_name
 from xtreemos.node.volumes.attempt_lease import Lease
 from xtreemos.vo.model import AWAY_S_MAX
@@ -166,6 +167,9 @@ class RunningAttempt:
     verdict: dict[str, Any] | None = None
     """The exit record after `JobHook.review`, from the moment at which `reviewed` is set."""
     reviewed: asyncio.Event = field(default_factory=asyncio.Event)
+    unsent: asyncio.Event | None = None
+    """Present if the program has exited before its follower had all output. The event is set when the rest is delivered or lost."""
+    has_lost_output: bool = False
     key: str = field(init=False)
     """The name jobd knows."""
 
@@ -290,9 +294,21 @@ class RunningAttempt:
     def hears_of_end(self, record: dict[str, Any] | None) -> None:
         """Its end is being written down; None: that failed, and jobd has to tell it again."""
         self.exit = record
+        if record and record.pop(UNSENT, False) and not self.detached:
+            self.unsent = self.unsent or asyncio.Event()
+
+    def settle_output(self, *, is_lost: bool) -> None:
+        """Note the fate of the `unsent` output. Only the first call counts."""
+        if self.unsent is not None and not self.unsent.is_set():
+            self.has_lost_output = is_lost
+            self.unsent.set()
+            if is_lost and self.verdict is not None:
+                self.ends(self.verdict)
 
     def ends(self, record: dict[str, Any]) -> None:
         """It has ended so."""
+        if self.has_lost_output:
+            record = with_lost_data(record, REASON_UNSENT)
         self.exit, self.state, self.left_s = record, "exited", boot_clock_s()
         self.verdict, self.waits_for = record, ""
         self.reviewed.set()
