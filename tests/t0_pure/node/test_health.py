@@ -153,6 +153,7 @@ def test_only_the_problems_of_ignored_areas_leave_the_exit_code_alone(monkeypatc
     [
         (50_000, 500, {}, {"audit"}),
         (50_000, 500, {"audit_bytes": 1}, set()),
+        (50_000, 500, {"audit_syslog": "/missing"}, {"audit", "syslog"}),
         (4_000, 500, {}, {"audit", "disk-low"}),
         (50_000, 50, {}, {"audit", "disk-low"}),
         (1, 500, {}, {"audit", "disk-full"}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -39,6 +40,8 @@ def warnings(paths: NodePaths, config: NodeConfig, vo: str, now_at: float) -> se
     large_bytes = min(AUDIT_BYTES, diskroom.look(paths.private).total * LOW_PART)
     if not config.audit_bytes and audit_retention.stored_bytes(paths, vo) > large_bytes:
         found.add("audit")
+    if config.audit_syslog and not _is_listening(config.audit_syslog):
+        found.add("syslog")
     servers = (paths.fabric / "cert.pem", HeadFiles(paths.private / "vo" / vo).folder / "server.pem")
     if any(path.exists() and _needs_replacing(path, now_at) for path in servers):
         found.add("renewal")
@@ -59,6 +62,15 @@ def _of_disk(folder: Path) -> Iterator[str]:
         yield "disk-full"
     elif room.is_low or room.free < min(AMPLE_BYTES, room.total * LOW_PART) or status.f_favail < status.f_files * LOW_PART:
         yield "disk-low"
+
+
+def _is_listening(address: str) -> bool:
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            probe.connect(address)
+    except OSError:
+        return False
+    return True
 
 
 def _needs_replacing(path: Path, now_at: float) -> bool:

@@ -115,6 +115,9 @@ TROUBLES: Final = {
         "stores",
         details="They take 1 GiB or a tenth of their disk.",
     ),
+    "syslog": Trouble(
+        "warn", "audit entries cannot be sent to syslog", 'start syslog there, or correct "audit_syslog" in node.json', "stores"
+    ),
     "renewal": Trouble("warn", "a certificate was not renewed in time", "read the reason in xosd.log there", "certificates"),
     "web-certificate": Trouble(
         "warn",
