@@ -325,6 +325,8 @@ def robot_token(
     from xtreemos.foundation import filescope
     from xtreemos.vo.client.member_calls import ask_new
 
+    if len(note) > 80 or any(one < " " for one in note):
+        context.fail(UsageError("--note takes one line of at most 80 characters, without control characters"))
     try:
         times = {"life_s": int(life_s(life, time.time())), "session_s": int(duration_s(session))}
     except UsageError as error:
