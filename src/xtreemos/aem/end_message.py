@@ -46,7 +46,7 @@ def judge(job: JobStatus) -> tuple[str, str]:
     if reason == reasons.REASON_TIME and (job.exit or {}).get("reservation"):
         return "its reservation ended", "your limit: --reservation"
     if has_lost_data(job.exit or {}):
-        return reason, _NODE
+        return reason, "write large output to a file with -o" if reason.endswith(reasons.OVER_SHARE) else _NODE
     if reason.startswith(reasons.REASON_UNWRITABLE):
         return reason, _ASKED
     if reason in _REASONS:

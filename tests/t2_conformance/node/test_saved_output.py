@@ -65,6 +65,13 @@ def test_of_long_output_the_beginning_and_the_end_are_saved(folder, tmp_path):
     assert folder.read(FILE, (1 << 17) + 6, 4) == b"1000"
 
 
+def test_long_output_leaves_most_of_the_free_space_to_others(folder, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fstatvfs", lambda _folder: os.statvfs_result((4096, 4096, 0, 0, 4096, 0, 0, 0, 0, 255)))
+    (tmp_path / "spool").write_bytes(bytes(3 << 20))
+    folder.save({FILE: tmp_path / "spool"})
+    assert 2 << 20 < len(folder.read(FILE, 0, 4 << 20)) < (2 << 20) + 100
+
+
 def test_with_0_days_nothing_is_saved(folder, tmp_path):
     (tmp_path / NAME / "limits.toml").write_text("days = 0")
     folder.save({FILE: tmp_path / "spool"})

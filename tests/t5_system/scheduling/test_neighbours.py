@@ -145,7 +145,7 @@ def test_a_job_whose_files_in_memory_are_in_the_way_of_a_booking_is_told_why_it_
 
 def test_a_flood_of_output_stops_at_its_share_and_xos_kill_frees_the_space(node):
     greedy = begin(node, "bob", f"-- {PROGRAM} output")
-    assert 32 << 20 < node.file("n2", f"{STATE}/node/jobs/{greedy}.1/spool/stdout").stat().st_size < 128 << 20
+    assert 4 << 20 < node.file("n2", f"{STATE}/node/jobs/{greedy}.1/spool/stdout").stat().st_size < 64 << 20
     assert "share of the node's disk; the rest is dropped" in node.out(f"xos logs --stdout {greedy} | tail -n 1", user="bob")
     node.out(f"xos kill {greedy}", user="bob")
     until(lambda: not node.file("n2", f"{STATE}/node/jobs/{greedy}.1").exists(), "the removal of the output", 90)
@@ -157,7 +157,8 @@ def test_the_output_of_ended_jobs_is_bounded_and_a_cut_one_is_no_success(node):
     for _ in range(3):
         done = node.sh(flood, user="bob", timeout_s=120)
         assert (done.returncode != 0, b"output was lost" in done.stderr) == (True, True)
-    until(lambda: int(as_owner(node, f"du -sm {STATE}/node/jobs").split()[0]) <= 128, "the sweep", 200)
+    until(lambda: int(as_owner(node, f"du -sm {STATE}/node/jobs").split()[0]) <= 64, "the sweep", 200)
+    assert "full" not in node.out("xos fs health; echo x >beside-a-flood; sync beside-a-flood")
     assert node.file("n2", f"{STATE}/node/jobs/{modest}.1/spool/stdout").stat().st_size == 1 << 20
 
 

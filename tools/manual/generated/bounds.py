@@ -70,13 +70,14 @@ _HISTORY = {
         "and of fewer on a disk below 3 GiB."
     ),
     "output of all detached jobs on a node": (
-        "Running jobs get a quarter of the free space, and one member nine tenths of what the others leave of that. Beyond that share "
+        "Running jobs get a quarter of the free space, or less where file servers would lack room. One member gets nine tenths of "
+        "what the others leave of that. Beyond that share "
         "and {foundation.jobd.spool.ASSURED_BYTES}, a stream is cut and its job fails; if the job is killed, only the copy in the "
-        "home stays. Ended jobs get another quarter, beyond which the member with the most output loses the largest."
+        "home stays. Ended jobs get as much again, beyond which the member with the most output loses the largest."
     ),
     "saved output in a home": (
         "The default is 30 days and 1 GiB, where each file counts as at least {node.output.retention.FILE_BYTES_MIN}. One stream "
-        "keeps {node.output.retention.STREAM_BYTES_MAX}, and at most a quarter of that quota."
+        "keeps {node.output.retention.STREAM_BYTES_MAX}, and at most a quarter of that quota and an eighth of the free space."
     ),
     "ended jobs in `xos ps -a`": "{aem.detached.model.LISTED_S}",
     "ended detached jobs that `xos logs`, `stat`, `wait` and `ps --since` know": (

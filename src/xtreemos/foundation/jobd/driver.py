@@ -365,6 +365,8 @@ class Jobd:
                 for job in self._jobs.values():
                     if isinstance(job, Job):
                         job.suspend(reason, on=False)
+        if isinstance(params, dict):
+            self._spools.reserve(checked(params.get("disk_reserve_bytes", 0), int))
         watch = Watch(self, connection, frame.channel, is_brief=isinstance(params, dict) and params.get("brief") is True)
         connection.channels[frame.channel] = watch
         self.watches.add(watch)

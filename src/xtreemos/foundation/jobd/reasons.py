@@ -13,6 +13,7 @@ REASON_UNSAVED = "a node was lost before the first checkpoint"  # of a parallel 
 REASON_UNMAPPED = "the node's owner ended your use of a local account"
 REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
 REASON_OUTPUT = "output was lost"  # followed by the error of the node's disk
+OVER_SHARE = "your jobs' output has filled your share of the node's disk"  # follows REASON_OUTPUT instead of an error
 REASON_UNSENT = "the program has ended, but its last output was lost"
 REASON_UNWRITABLE = "its output could not be written to"  # followed by the file and the error
 REASON_UNWELL = "health check failed"

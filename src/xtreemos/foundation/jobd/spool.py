@@ -3,8 +3,8 @@
 jobd writes the file itself: the job holds a pipe, so no descriptor of the container points outside of it (CRIU), and the cap
 holds for whatever the job does. Behind the cap output is dropped, after one line that says so; the job is never blocked by it.
 
-The files lie on the disk of the node's daemons. All that jobd has open may together take a quarter of the space that would be free
-without them, and each member has a share of that. A stream that exceeds the share ends as it would on a full disk. Xosd bounds the
+The files lie on the disk of the node's daemons. All that jobd has open may together take a part of the space that would be free
+without them (`bound_bytes`), and each member has a share of that. A stream that exceeds the share ends as it would on a full disk. Xosd bounds the
 output of ended jobs (`node/jobs/folders.py`).
 
 Members are served in turn, however many streams each has: the loop watches one epoll set for each member.
@@ -22,14 +22,14 @@ from xtreemos.foundation.ipc.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame, 
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import STDERR, STDOUT, OffsetGone
-from xtreemos.foundation.jobd.reasons import REASON_OUTPUT
+from xtreemos.foundation.jobd.reasons import OVER_SHARE, REASON_OUTPUT
 from xtreemos.foundation.util.shares import share_of
 
 SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 FREE_PART = 4
+SCARCE_PART = 32
 ASSURED_BYTES = 64 << 10
 """Each stream may take so much beyond the share, so that a member's flood does not silence that member's other jobs."""
-OVER_SHARE = "your jobs' output has filled your share of the node's disk"
 STREAMS_PER_TURN = 4
 TRICKLE_BYTES = 4096
 TRICKLE_PAUSE_S = 0.002
@@ -42,7 +42,12 @@ class Spools:
     def __init__(self, loop: Loop, free_bytes: Callable[[], int]) -> None:
         self.loop = loop
         self._free_bytes = free_bytes
+        self._reserve_bytes = 0
         self._members: dict[Hashable, MemberSpools] = {}
+
+    def reserve(self, reserve_bytes: int) -> None:
+        """Set the space that the node's file servers need; see `bound_bytes`."""
+        self._reserve_bytes = reserve_bytes
 
     def of(self, member: Hashable) -> MemberSpools:
         """Return the part of one member. It lasts as long as jobd."""
@@ -53,8 +58,16 @@ class Spools:
     def room_bytes(self, own_bytes: int) -> int:
         """Return how much more a member may write whose files have `own_bytes`."""
         total_bytes = sum(one.held_bytes for one in self._members.values())
-        bound_bytes = (self._free_bytes() + total_bytes) // FREE_PART
-        return max(0, share_of(bound_bytes - (total_bytes - own_bytes)) - own_bytes)
+        all_bytes = bound_bytes(self._free_bytes() + total_bytes, self._reserve_bytes)
+        return max(0, share_of(all_bytes - (total_bytes - own_bytes)) - own_bytes)
+
+
+def bound_bytes(free_bytes: int, reserve_bytes: int) -> int:
+    """Return how much output may take of `free_bytes`. Running and ended jobs each get this bound, and together spare the reserve.
+
+    A disk that has little or nothing beyond the reserve still takes some output.
+    """
+    return min(free_bytes // FREE_PART, max((free_bytes - reserve_bytes) // 2, free_bytes // SCARCE_PART))
 
 
 def free_bytes_of(folder: Path) -> int:

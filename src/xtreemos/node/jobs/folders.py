@@ -3,7 +3,7 @@
 A foreground job's folder goes as soon as its agent has everything; a detached job's output stays for `xos logs`, KEEP_S long and
 for the KEEP_MAX latest, or UNSAVED_MAX if it has no copy yet. Output that is older than SURE_S stays only within OLD_BYTES_MAX. What a crash left behind goes after STRAY_S. A folder that jobd or xosd still knows is never touched.
 
-Output of any age may take a quarter of the space that would be free without it. Beyond that, the member with the most loses the
+Output of any age may take a part of the space that would be free without it. Beyond that, the member with the most loses the
 largest output first. Jobd bounds the output of running jobs (`foundation/jobd/spool.py`).
 """
 
@@ -21,8 +21,9 @@ from collections.abc import Callable, Collection, Container, Hashable, Iterable,
 from dataclasses import dataclass
 from pathlib import Path
 
-from xtreemos.foundation.jobd.spool import ASSURED_BYTES, FREE_PART, SPOOL_NAMES, free_bytes_of
+from xtreemos.foundation.jobd.spool import ASSURED_BYTES, SPOOL_NAMES, bound_bytes, free_bytes_of
 from xtreemos.foundation.util.async_tasks import Tasks, wait_and_clear
+from xtreemos.xtreemfs.model import free_beside_servers
 
 log = logging.getLogger(__name__)
 
@@ -84,14 +85,14 @@ def superfluous(
 
 
 def beyond_bound(
-    folders: Iterable[Folder], now_at: float, free_bytes: int, owners: Callable[[], Mapping[str, Hashable]]
+    folders: Iterable[Folder], now_at: float, free_bytes: int, owners: Callable[[], Mapping[str, Hashable]], reserve_bytes: int = 0
 ) -> list[str]:
     """Return the keys of the output that must go for its size. `owners` returns the member of each key, and is called only then."""
     is_scarce = free_bytes < SCARCE_BYTES
     deletable = (one for one in folders if not (one.is_being_saved(now_at) if is_scarce else one.is_unsaved))
     counted = sorted(deletable, key=lambda one: one.size_bytes)
     total_bytes = sum(one.size_bytes for one in counted)
-    excess_bytes = total_bytes - (free_bytes + total_bytes) // FREE_PART
+    excess_bytes = total_bytes - bound_bytes(free_bytes + total_bytes, reserve_bytes)
     if excess_bytes <= 0:
         return []
     owner_of = owners()
@@ -110,6 +111,11 @@ def beyond_bound(
         held[member] -= largest.size_bytes
         excess_bytes -= largest.size_bytes
     return gone
+
+
+def servers_bytes(jobs: Path) -> int:
+    """Return the free space that file servers on the disk of the jobs' folders need in order to work."""
+    return -free_beside_servers(shutil.disk_usage(jobs).total, 0)
 
 
 def output_bytes(jobs: Path, key: str) -> int:
@@ -193,4 +199,5 @@ class Sweeper:
         disk_bytes = shutil.disk_usage(self._jobs).total or math.inf  # some file systems state no size
         old = set(superfluous(folders, now_at, disk_bytes=disk_bytes))
         free_bytes = free_bytes_of(self._jobs) + sum(one.size_bytes for one in folders if one.key in old)
-        return old.union(beyond_bound([one for one in folders if one.key not in old], now_at, free_bytes, self._owners))
+        recent = [one for one in folders if one.key not in old]
+        return old.union(beyond_bound(recent, now_at, free_bytes, self._owners, servers_bytes(self._jobs)))

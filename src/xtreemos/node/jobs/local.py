@@ -194,7 +194,8 @@ class LocalJobs:
             await asyncio.sleep(JOBD_AGAIN_S)
 
     async def _watch(self, peer: rpc.Peer) -> None:
-        with contextlib.closing(peer.open("watch", {"suspends": True, "fences": True, "brief": True})) as call:
+        asked = {"suspends": True, "fences": True, "brief": True, "disk_reserve_bytes": jobs_folders.servers_bytes(self.paths.jobs)}
+        with contextlib.closing(peer.open("watch", asked)) as call:
             while True:
                 frame = await call.receive()
                 if isinstance(frame.body, dict):

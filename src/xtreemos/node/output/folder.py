@@ -37,6 +37,8 @@ KEY: Final = "user.xos.key"
 KEY_BYTES: Final = 32
 BLOCK_BYTES: Final = 16
 PIECE_BYTES: Final = 1 << 20
+FREE_PART: Final = 8
+"""A long stream takes at most this fraction of the home's free space."""
 PACK_BYTES_MAX: Final = 16 << 20
 _PACK: Final = re.compile(r"(j[a-z2-7]{12})-(j[a-z2-7]{12})\.[0-9a-f]{16}\.pack")
 _OURS: Final = re.compile(rf"(j[a-z2-7]{{12}}\.\d+\.std(out|err)(\.interim)?|{_PACK.pattern})(\.new)?")
@@ -94,6 +96,9 @@ class OutputFolder:
             if limits is not None and not limits.days:
                 return 0, limits
             bytes_max = (limits or Limits()).stream_bytes_max
+            if any(os.fstat(file.fileno()).st_size > PIECE_BYTES for file in opened.values()):  # others need the free space, too
+                home = os.fstatvfs(folder)
+                bytes_max = min(bytes_max, max(PIECE_BYTES, home.f_bavail * home.f_frsize // FREE_PART))
             files = pack | {name: pieces(file, bytes_max) for name, file in opened.items()}
             sizes = [_put(folder, name, content, os.urandom(KEY_BYTES)) for name, content in files.items()]
             os.fsync(folder)

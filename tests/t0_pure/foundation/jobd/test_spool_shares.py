@@ -40,6 +40,19 @@ def test_a_members_other_jobs_keep_their_first_lines_and_get_the_share_when_the_
     assert (modest.end, modest.failure) == (ASSURED_BYTES + 4 * MIB, None)
 
 
+def test_running_and_ended_output_together_spare_the_reserve_of_the_file_servers(tmp_path, spools):
+    spools.reserve(32 * MIB)
+    flooded(tmp_path / "ended", spools.of("alice")).release()
+    for name in ("alice", "bob"):
+        assert flooded(tmp_path / name, spools.of(name)).end > ASSURED_BYTES
+    assert DISK_BYTES - sum(one.stat().st_size for one in tmp_path.iterdir()) > 32 * MIB
+
+
+def test_a_disk_without_room_beyond_the_reserve_still_takes_some_output(tmp_path, spools):
+    spools.reserve(2 * DISK_BYTES)
+    assert MIB < flooded(tmp_path / "a", spools.of("alice")).end < 2 * MIB
+
+
 def readers(tmp_path, spools, count, data):
     """Return one member's readers, whose pipes hold `data`, and the function by which the loop gives that member a turn."""
     found = []

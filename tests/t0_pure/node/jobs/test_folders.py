@@ -39,6 +39,7 @@ def test_beyond_a_quarter_of_the_space_the_member_with_the_most_output_loses_the
     ended = [Folder(key, 0.0, True, size << 20) for key, size in sizes.items()]
     owners = {key: key.partition(".")[0] for key in sizes}
     assert beyond_bound(ended, 1.0, 300 << 20, lambda: owners) == []
+    assert beyond_bound(ended, 1.0, 300 << 20, lambda: owners, 250 << 20) == ["bob.2"]
     assert beyond_bound(ended, 1.0, 200 << 20, lambda: owners) == ["bob.2"]
     assert beyond_bound(ended, 1.0, 120 << 20, lambda: owners) == ["bob.2", "bob.3"]
 

@@ -10,7 +10,7 @@ import msgspec
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.scheduling.explanation import ahead_of
 from xtreemos.aem.scheduling.rank import most_free_cores, most_free_slots
-from xtreemos.aem.status import JobStatus
+from xtreemos.aem.status import JobStatus, has_lost_data
 from xtreemos.aem.usage_samples import Notice, UsageHistory
 from xtreemos.errors import XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
@@ -42,7 +42,7 @@ async def details_of(pool: NodePool, status: JobStatus, *, trail: bool) -> JobDe
     node = status.node or (status.before[-1].node if status.before else "")
     if not node:
         return JobDetails()
-    if status.state == "away" or (status.outcome == "lost" and not status.parts):
+    if status.state == "away" or (status.outcome == "lost" and not status.parts and not has_lost_data(status.exit or {})):
         return JobDetails(unknown=f"it was lost with node {node}" if status.has_ended else f"node {node} does not answer")
     try:
         async with asyncio.timeout(UPLINK.allow(ASK_S, CONNECT_TRIPS)):  # includes the time to connect
