@@ -203,6 +203,23 @@ def test_only_administrators_are_told_what_would_be_lost(tmp_path):
     with_osds(tmp_path, use, "n1", "n2")
 
 
+def test_a_replica_on_a_removed_or_named_server_does_not_keep_a_file_from_being_lost(tmp_path):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            await world.write("f", b"x" * 100)
+
+            async def lost(osd, *others):
+                return (await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, osd, others), Only)).files
+
+            assert [await lost("n1"), await lost("n1", "n9"), await lost("n1", "n2")] == [0, 0, 1]
+            await osds.end("n2")
+            (tmp_path / "dir" / "osd.n2.json").unlink()
+            world.server._directory.look()
+            assert [await lost("n1"), await lost("n2"), await lost("n9")] == [1, 0, 0]
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
 @pytest.mark.guard
 def test_a_member_is_told_how_many_files_of_their_own_volumes_would_be_lost(tmp_path):
     async def use(osds):

@@ -47,16 +47,16 @@ def drain(
 
 @app.command()
 def lost(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="A machine that has, or had, files.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Machines that have, or had, files.")],
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """List the files that have no replica outside a node, and are lost if that node or its disks do not return (administrators)."""
+    """List the files that are lost if some nodes or their disks do not return, because no other replica can be read (administrators)."""
 
     async def work() -> None:
-        found = await ask(vo, "onlyat", node=node)
+        found = await ask(vo, "onlyat", node=nodes[0], others=nodes[1:])
         size = text.size(found["bytes"])
-        lines = [f"{found['files']:,} files ({size}B) have no copy but on {node}", *found["names"]]
+        lines = [f"{found['files']:,} files ({size}B) have no readable replica outside {', '.join(nodes)}", *found["names"]]
         if more := found["files"] - len(found["names"]):
             lines.append(f"and {more:,} more")
         text.show(found, as_json, "\n".join(lines))

@@ -643,30 +643,16 @@ def resource_set(
 
 @resource.command("remove")
 def resource_remove(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node to remove.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="The nodes to remove.")],
     force: Annotated[bool, typer.Option("--force", help="Also a core node that the grid needs, as another one does not answer.")] = False,
     vo: Vo = None,
     compromised: Annotated[bool, typer.Option("--compromised", help="Its keys may be stolen: refuse its checkpoints, and revoke its join token. This also works after its removal.")] = False,
     yes: Yes = False,
 ) -> None:
-    """Take a machine out of the VO (administrators)."""
-    checkpoints = " Its checkpoints can no longer be restored." if compromised else ""
-    confirm(f"The jobs on {node} will be lost, and files with their only replica there become unreadable.{checkpoints} Remove {node}?", yes=yes)
+    """Take machines out of the VO (administrators)."""
+    nodes = list(dict.fromkeys(nodes))
+    checkpoints = " Checkpoints that were saved there can no longer be restored." if compromised else ""
+    names = node_removal.named(nodes)
+    confirm(f"The jobs on {names} will be lost, and files with their only replica there become unreadable.{checkpoints} Remove {names}?", yes=yes)
     given = {name: True for name, value in (("force", force), ("compromised", compromised)) if value}  # earlier core nodes know neither
-    answer = _cda("remove_node", {"node": node, **given}, vo)
-    volumes = answer.get("volumes")  # a core node of an earlier version does not tell
-    print(f"{node} is no longer a node of the VO")
-    if not compromised:
-        print("if its keys may be stolen, repeat this with --compromised, so that its checkpoints are refused", file=sys.stderr)
-    if answer.get("core"):
-        print("it was a core node: give its place to another machine, or to itself with a new disk, by: xos vo node invite --core")
-    if volumes:
-        print(
-            f"out of reach with it, as their names were kept there: {', '.join(volumes)}\n"
-            f"they are back when the machine joins again as {node}, with its disk; or give one up: xos fs rmvol --force NAME"
-        )
-    vo_members.note_revoked_tokens(answer)
-    for key in answer.get("open_tokens", ()):
-        print(f"xos: {node} can join again with its token, until you type: xos vo token revoke {key}", file=sys.stderr)
-    node_removal.note_forgotten(node, answer.get("attested"))
-    context.run(node_removal.note_only_replicas(node, vo))
+    context.run(node_removal.remove(nodes, given, vo))

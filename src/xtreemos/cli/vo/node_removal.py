@@ -1,16 +1,65 @@
-"""The warnings of `xos vo node remove`. They follow the removal and go to standard error, so they neither delay nor fail it."""
+"""The work of `xos vo node remove`. Its warnings follow the removal and go to standard error, so they neither delay nor fail it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from xtreemos.cli.common import text_formats as text
+from xtreemos.cli.common import vo_members
 from xtreemos.cli.common.fs_options import ask
-from xtreemos.errors import XosError
+from xtreemos.errors import Unreachable, XosError
+from xtreemos.foundation.namelists import first_names
 
 COUNT_S: Final = 5.0
+NAMED_MAX: Final = 8
+
+
+def named(nodes: Sequence[str]) -> str:
+    """Name some nodes in a sentence."""
+    return first_names(nodes, NAMED_MAX)
+
+
+async def remove(nodes: Sequence[str], options: Mapping[str, bool], vo: str | None) -> None:
+    """Remove nodes, and warn of the consequences. A refusal does not stop the others; the last error is raised at the end."""
+    removed, errors = list[str](), list[XosError]()
+    for node in nodes:
+        try:
+            _report(node, await vo_members.ask("remove_node", {"node": node, **options}, vo))
+        except XosError as error:
+            errors.append(error)
+            if error.exit_code == Unreachable.exit_code:
+                break
+        else:
+            removed.append(node)
+    if removed and not options.get("compromised"):
+        whose = "its keys may be" if len(removed) == 1 else "a machine's keys may be"
+        print(f"if {whose} stolen, repeat this with --compromised, so that its checkpoints are refused", file=sys.stderr)
+    if removed:
+        await note_only_replicas(removed, vo)
+    if errors and len(nodes) > 1:
+        text.note(f"the removal of {named([node for node in nodes if node not in removed])} has failed")
+    for line in dict.fromkeys(error.line() for error in errors[:-1] if error.line() != errors[-1].line()):
+        text.note(line)
+    if errors:
+        raise errors[-1]
+
+
+def _report(node: str, answer: dict[str, Any]) -> None:
+    print(f"{node} is no longer a node of the VO", flush=True)
+    if answer.get("core"):
+        print("it was a core node: give its place to another machine, or to itself with a new disk, by: xos vo node invite --core")
+    if volumes := answer.get("volumes"):  # a core node of an earlier version does not tell
+        print(
+            f"out of reach with it, as their names were kept there: {', '.join(volumes)}\n"
+            f"they are back when the machine joins again as {node}, with its disk; or give one up: xos fs rmvol --force NAME"
+        )
+    vo_members.note_revoked_tokens(answer)
+    for key in answer.get("open_tokens", ()):
+        text.note(f"{node} can join again with its token, until you type: xos vo token revoke {key}")
+    note_forgotten(node, answer.get("attested"))
 
 
 def note_forgotten(node: str, attested: Mapping[str, Any] | None) -> None:
@@ -23,18 +72,19 @@ def note_forgotten(node: str, attested: Mapping[str, Any] | None) -> None:
         )
 
 
-async def note_only_replicas(node: str, vo: str | None) -> None:
-    """Warn of the files that have their only replica on a removed node."""
-    listing = f"`xos fs lost {node}` lists them"
+async def note_only_replicas(nodes: Sequence[str], vo: str | None) -> None:
+    """Warn of the files that have become unreadable with the removed nodes."""
+    listing = f"`xos fs lost {' '.join(nodes)}` lists them"
     try:
         async with asyncio.timeout(COUNT_S):
-            found = await ask(vo, "onlyat", node=node)
+            found = await ask(vo, "onlyat", node=nodes[0], others=list(nodes[1:]))
     except (XosError, TimeoutError):
         found = None
     if found and found["files"]:
+        least = "at least " if found["silent"] else ""
         text.note(
-            f"{found['files']:,} files ({text.size(found['bytes'])}B) have their only replica on {node}, and cannot be read now; "
-            f"{listing}. To get them back, let the machine join again with its disk; `xos fs drain {node}` then moves them"
+            f"{least}{found['files']:,} files ({text.size(found['bytes'])}B) have no readable replica outside {named(nodes)}, and "
+            f"cannot be read now; {listing}. To get them back, let a machine join again with its disk; `xos fs drain` then moves them"
         )
     elif not found or found["silent"]:
-        text.note(f"the files that have their only replica on {node} could not be counted; {listing}")
+        text.note(f"the files that have no readable replica outside {named(nodes)} could not be counted; {listing}")

@@ -175,6 +175,7 @@ _NODES: Final = {
         Place.LOGIN,
         {
             "Take a node out of the VO": "xos vo node remove n3",
+            "Remove several nodes": "xos vo node remove n3 n4 n5",
             "Remove a node whose keys may be stolen": "xos vo node remove n3 --compromised",
         },
     ),

@@ -188,7 +188,7 @@ _SERVERS: Final = {
     "xos fs top": Details(Place.GRID_ACCOUNT | Place.NODE_ROOT, {"Watch the file system on this node": "xos fs top"}),
     "xos fs osds": Details(Place.LOGIN | Place.NODE_ROOT, {"List the object servers": "xos fs osds"}),
     "xos fs drain": Details(Place.NODE_ROOT, {"Move the files of the node n2 to other nodes": "xos fs drain n2"}),
-    "xos fs lost": Details(Place.LOGIN, {"List the files that only the node n2 has": "xos fs lost n2"}),
+    "xos fs lost": Details(Place.LOGIN, {"List the files that are lost with the nodes n2 and n3": "xos fs lost n2 n3"}),
     "xos fs scrub": Details(Place.NODE_ROOT, {"Verify the data on this node": "xos fs scrub"}),
     "xos fs fsck": Details(
         Place.CORE_ROOT | Place.HEAD_ROOT,

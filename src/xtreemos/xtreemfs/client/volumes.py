@@ -524,19 +524,22 @@ class VolumeService:
         return told if len(found) == len(mrcs) else {**told, "leaving": ()}  # a server that does not answer may have files there
 
     async def _only_at(self, call: ServerCall) -> Any:
-        """Say which files have no copy but on an object server {node}, for administrators: protocol_repair.Only of all metadata servers, and which do not answer {silent}."""
+        """Say which files are lost with the object servers {node, others}, for administrators: `Only` of all metadata servers, and which do not answer {silent}."""
         uid, node, found, silent = self._uid(call), str(call.params.get("node")), list[Only](), list[str]()
+        others = tuple(map(str, call.params.get("others") or ()))
         for mrc in self._client.directory.state.mrcs_in_use():
             try:
                 async with asyncio.timeout(CALL_S):
-                    found.append(calls.answer_of(await self._ask(mrc, "mrc.onlyat", uid, lambda who: OnlyAt(who, node)), Only))
+                    found.append(calls.answer_of(await self._ask(mrc, "mrc.onlyat", uid, lambda who: OnlyAt(who, node, others)), Only))
             except (Unreachable, TimeoutError):
                 silent.append(mrc)
+        if any(row.other_count != len(others) for row in found):
+            raise UsageError("a metadata server of an earlier release counts the files of only one node at a time", "upgrade it")
         names = [name for row in found for name in row.names]
         return {"files": sum(row.files for row in found), "bytes": sum(row.bytes for row in found), "names": names, "silent": silent}
 
     async def _own_only_at(self, call: ServerCall) -> Any:
-        """Count the {files} in the caller's volumes that have no copy but on an object server {node}, as far as the metadata servers answer."""
+        """Count the {files} in the caller's volumes that have no readable replica but on an object server {node}, as far as the metadata servers answer."""
         uid, node = self._uid(call), str(call.params.get("node"))
 
         async def count(mrc: str) -> int:

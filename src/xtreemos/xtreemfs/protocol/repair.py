@@ -177,10 +177,11 @@ class Repairs(Message, frozen=True, array_like=True):
 
 
 class OnlyAt(Message, frozen=True, array_like=True):
-    """`mrc.onlyat` (administrators) -> `Only`: which files have no copy but on this OSD. `mrc.ownonlyat` (members) counts those in the caller's own volumes, without names."""
+    """`mrc.onlyat` (administrators) -> `Only`: which files with a replica on `osd` or `others` have no readable one elsewhere. `mrc.ownonlyat` (members) counts those in the caller's own volumes, without names."""
 
     who: Who
     osd: str
+    others: tuple[str, ...] = ()
 
 
 class Only(Message, frozen=True, array_like=True):
@@ -189,6 +190,8 @@ class Only(Message, frozen=True, array_like=True):
     files: int
     bytes: int
     names: tuple[str, ...] = ()
+    other_count: int = 0
+    """The length of `OnlyAt.others`, which a server of release 0.5 or older ignores."""
 
 
 class Lacking(Message, frozen=True, array_like=True):

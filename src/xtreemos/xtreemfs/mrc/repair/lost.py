@@ -1,23 +1,33 @@
-"""`mrc.onlyat`, `mrc.ownonlyat`: which files have all their copies at one object server, so that they are lost with it."""
+"""`mrc.onlyat`, `mrc.ownonlyat`: the files that are lost with some object servers, because no other replica can be read."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Set
 from typing import Final
 
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.model import Layout, volume_of
 from xtreemos.xtreemfs.mrc.machine import placements
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.paths import paths_of
+from xtreemos.xtreemfs.mrc.repair.wanted import Fleet
 from xtreemos.xtreemfs.protocol.calls import message_of
 from xtreemos.xtreemfs.protocol.repair import NAMED_MAX, Only, OnlyAt
 
 STEP: Final = 256
+
+
+def is_lost_with(osds: Set[str], layout: Layout, fleet: Fleet) -> bool:
+    """Tell whether a file has a replica on these servers, and no other one whose servers are all up and in the VO. Pure."""
+
+    def is_readable(osd: str) -> bool:
+        return osd not in osds and fleet.is_heard(osd) and fleet.records[osd].state != "away"
+
+    return not osds.isdisjoint(layout.osds) and not any(all(map(is_readable, replica.osds)) for replica in layout.replicas)
 
 
 class Lost:
@@ -36,11 +46,11 @@ class Lost:
         if not core.actors.get(call.peer, m.who).is_admin:
             self._refuse(str(call.caller), call.method, "not an administrator")
             raise PermissionRefused("that is for administrators of the VO")
-        found, names = await self._files(core.volumes, m.osd), list[str]()
+        found, names = await self._files(core.volumes, m), list[str]()
         for volume, inos in itertools.groupby(sorted(found), volume_of):
             if len(names) < NAMED_MAX and (record := core.volumes.get(volume)) is not None:
                 names += (await paths_of(core.journal.store.kv, record, set(inos), NAMED_MAX - len(names))).values()
-        return await core.leasing.ordered(Only(len(found), sum(found.values()), tuple(names)), call)
+        return await core.leasing.ordered(Only(len(found), sum(found.values()), tuple(names), len(m.others)), call)
 
     async def _own_only_at(self, call: ServerCall) -> Only:
         """For any member: only the volumes that the member owns are scanned."""
@@ -49,14 +59,15 @@ class Lost:
         own = [record for record in core.volumes.values() if record.owner == actor.user and not actor.guest_of]
         scope = core.actors.scope(call.peer, actor)
         own = [record for record in own if scope is None or record.name in scope]
-        sizes = (await self._files({record.id for record in own}, m.osd)).values()
-        return await core.leasing.ordered(Only(len(sizes), sum(sizes)), call)
+        sizes = (await self._files({record.id for record in own}, m)).values()
+        return await core.leasing.ordered(Only(len(sizes), sum(sizes), other_count=len(m.others)), call)
 
-    async def _files(self, volumes: Container[int], osd: str) -> dict[int, int]:
-        """Return the files of these volumes and of their snapshots that are nowhere else, with their lengths."""
+    async def _files(self, volumes: Container[int], asked: OnlyAt) -> dict[int, int]:
+        """Return the files of these volumes and of their snapshots that are lost with the named servers, with their lengths."""
         kv, found = self._core.journal.store.kv, dict[int, int]()
+        osds, fleet = {asked.osd, *asked.others}, self._repairing.fleet()
         async for placement, _record in self._repairing.placements():
-            if placement.volume in volumes and all(osd in replica.osds for replica in placement.layout.replicas):
+            if placement.volume in volumes and is_lost_with(osds, placement.layout, fleet):
                 for count, ino in enumerate(placements.all_files(kv, placement)):
                     if count % STEP == 0:
                         await asyncio.sleep(0)
