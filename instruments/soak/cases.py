@@ -49,6 +49,7 @@ CASES = (
     Case("simulation", f"XOS_SIM_FIRST={DAY}00000 {SIMULATION_SIZES} {PYTEST} tests/t4_simulation", 360, 20),
     Case("sharing", f"XOS_SIM_FIRST={DAY}00 XOS_SHARING_SEEDS=<5|1> XOS_SHARING_JOBS=10000 {SHARING}", 60, 15),
     Case("marked", f"XOS_UNDISTURBED_SEEDS=<10|2> {OWN} -p instruments.soak.marked", 180),
+    Case("transient-nodes", f"XOS_JOINS=<10000|2000> {OWN} tests/t0_pure/vo/cda/nodes/test_transient_nodes.py", 30),
     Case("neighbours", f"{OWN_T5}/scheduling/test_neighbours.py", 40),
     Case("slow-tests", f"{OWN} tests/t3_scenarios tests/t5_system", 90),
 

@@ -178,6 +178,7 @@ XOSD = (
     Row("health.vo",            "F 0 + + F + F F F", shows=lambda s: "'demo'"),
     Row("mail.notify",          "F F F F F F F + +", then="usage"),
     Row("health.head",          "F F F F F F F + +"),
+    Row("health.silent",        "F F F F F F F + +"),
     Row("account.consent",      "F + + + F + F F F", then="not-found"),
     Row("node.console",         "F + + + F + F F F"),
     Row("core.ready",           "F F F F F F F + +"),

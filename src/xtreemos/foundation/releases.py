@@ -87,6 +87,7 @@ class Feature(enum.Enum):
     KEPT_ADDRESSES = Release(0, 6), "restores a job with the addresses and host names that it has had"
     REQUIRED_FACTOR = Release(0, 6), "as a core node, refuses a password without the second factor that the VO requires"
     START_ANEW = Release(0, 6), "starts a job anew in place of a checkpoint that cannot be restored"
+    TRANSIENT_NODES = Release(0, 6), "as a core node or head, gives transient nodes no replicas, and removes the silent ones"
 
     def __init__(self, since: Release, description: str) -> None:
         self.since = since

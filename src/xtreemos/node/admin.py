@@ -213,7 +213,7 @@ class Admin(Component):
                 "manager": runtime.manager.leads if runtime.manager else False, **reaching.standing(runtime, features.reachability.calling[vo]),
                 "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
                 "clock_off_s": round(runtime.clock_off_s), "closing_until": runtime.closing.until if runtime.closing else 0,
-                "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
+                "ends": authority.trouble(runtime, node.config.transient_in.get(runtime.vo, 0)), "out": runtime.is_out, "names": names_of(runtime.public),
                 "lacks_registry": runtime.lacks_registry, "failing_members": features.detached.failing_members(vo),
                 "credentials_expired": runtime.issued.is_void(time.time()), **features.sites.status(runtime),
             })  # fmt: skip

@@ -125,6 +125,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """What the owner gives to the VOs' files, each VO; 0 nothing, -1 as the OSD sees fit (half of what is free)."""
     storage_of: dict[str, int] = {}
     """VOs that get another amount than that."""
+    transient_in: dict[str, int] = {}
+    """The VOs in which this node is transient, with the seconds of silence after which each removes it. `xos join` writes this entry."""
     disks: list[str] = []
     """Folders on further disks for the VOs' files; each VO has one of its own in them. Files lie there: one is taken out only when its disk is gone for good."""
     tmp_bytes: int = -1
@@ -163,8 +165,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     created_at: float = 0.0
 
     def storage_for(self, vo: str) -> int:
-        """Return what the owner gives to the files of one VO, as `storage_bytes`."""
-        return self.storage_of.get(vo, self.storage_bytes)
+        """Return what the owner gives to the files of one VO, as `storage_bytes`. A transient node gives nothing."""
+        return 0 if vo in self.transient_in else self.storage_of.get(vo, self.storage_bytes)
 
     def vo_places(self) -> dict[str, int]:
         """Return each VO's place for `vo_ports`: the one in `places`, or else the lowest free one."""

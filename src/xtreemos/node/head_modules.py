@@ -9,7 +9,7 @@ from __future__ import annotations
 from xtreemos.aem.manager import driver
 from xtreemos.fabric.store import deletion, ledger
 from xtreemos.node.backup import core_record, schedule
-from xtreemos.node.core import guarding, old_logins, recovery, sealing
+from xtreemos.node.core import guarding, old_logins, recovery, sealing, transient_nodes
 from xtreemos.node.sites import registry
 from xtreemos.node.vo import applications, excerpt_server
 from xtreemos.vo.cda import server
@@ -39,4 +39,5 @@ __all__ = [
     "server",
     "site_states",
     "temporary_vos",
+    "transient_nodes",
 ]

@@ -126,6 +126,8 @@ def set_files(paths: NodePaths, gives: Gives) -> None:
     before = load_node(paths)
     after = with_gives(paths, before, gives)
     save_node(paths, after)
+    if (gives.storage_bytes or gives.disks) and (transient := [vo for vo in after.vos if vo in after.transient_in]):
+        say(f"this machine is a transient node of VO {', '.join(transient)}, and stores no replicas there")
     if ended := takes_back(before, gives):
         asyncio.run(withdraw_space(paths, ended))
     if len({(one.files, one.overbook, one.memory_bytes, one.local_networks, not one.image_cache_bytes) for one in (before, after)}) > 1:
@@ -357,7 +359,9 @@ async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig
     known = load_grid_file(paths.dir) if paths.grid_json.exists() else GridFile()
     save_grid(paths.dir, msgspec.structs.replace(with_entry(known, entry), node=config.name))
     vos = config.vos if token.vo in config.vos else [*config.vos, token.vo]
-    save_node(paths, msgspec.structs.replace(config, grid=config.grid or entry.grid, vos=vos))
+    transient_in = {vo: silence_s for vo, silence_s in config.transient_in.items() if vo != token.vo}
+    transient_in |= {token.vo: answer["transient_s"]} if "transient_s" in answer else {}
+    save_node(paths, msgspec.structs.replace(config, grid=config.grid or entry.grid, vos=vos, transient_in=transient_in))
     return place is not None, bool(told.get("core", {}).get("grows"))
 
 

@@ -33,6 +33,8 @@ CHALLENGE_S: Final = 120
 """A challenge must come back within this."""
 INVITE_S: Final = 7 * 86400
 JOIN_S: Final = 86400
+TRANSIENT_COUNT_MAX: Final = 100_000
+"""Joins with one token for transient nodes."""
 
 ACCEPTED_MAX: Final = 256
 """Volumes of one other VO that are accepted."""
@@ -175,6 +177,10 @@ class Node(Record, frozen=True, kw_only=True):
     """Site, owner's name and labels, as an administrator gave them."""
     release: str = ""
     """As the node has stated it; see `oldest_release`."""
+    transient_s: int = 0
+    """The silence after which a transient node is removed; 0 for any other node."""
+    token: str = ""
+    """The id of a transient node's token, which does not list the machines that have used it."""
 
 
 class Accepted(Record, frozen=True, kw_only=True):
@@ -535,6 +541,8 @@ class PublicNode(Record, frozen=True, kw_only=True):
     """See `Node.release`."""
     ends_at: int = 0
     """When a personal node ends, whose key is `personal.NAME`; 0: never."""
+    transient_s: int = 0
+    """See `Node.transient_s`."""
 
 
 class Cluster(Record, frozen=True, kw_only=True):
@@ -571,7 +579,9 @@ class TokenRecord(Record, frozen=True, kw_only=True):
     count: int = 0
     """The uses that a token for machines had at first; 0 if a core node of release 0.5 or older has written the record."""
     joined: tuple[str, ...] = ()
-    """The machines that have used it."""
+    """The machines that have used it, unless they are transient."""
+    transient_s: int = 0
+    """The machines get this `Node.transient_s`."""
     group: str = ""
     """The group of the application that an invitation approves. Release 0.5 and older do not record it."""
 

@@ -61,6 +61,7 @@ CASES = {
     "upgrade h1": (report(head="outdated"), {"heads": "unknown", "queue": "unknown", **UNCHECKED}),
     "there are 1 of 3": (report(dataclasses.replace(core(), heads={"c1": core().heads["c1"]})), {"core": "warn"}),
     "no reports from c3, n1": (report(core(up={"c1": [], "c2": []})), {"nodes": "warn"}),
+    "4 of 4 up; transient nodes that are away: 1": (report(core(up={"c1": [], "c2": [], "c3": []}, away=["n1"])), {}),
     "on n1, the clock": (report(core(up=UP | {"n1": ["clock", "disk-low"]})), {"nodes": "fail", "stores": "warn"}),
     "1 of an earlier release": (report(core(up=UP | {"n1": None})), {}),
     "on c1, the fabric is unreachable": (report(troubles=["cut-off"]), {"core": "fail"}),

@@ -123,6 +123,11 @@ _VOS = {
     "a login session; its credentials": "{vo.model.SESSION_S_MAX}; {vo.model.CREDENTIAL_S_MAX}, renewed automatically",
     "an invitation; a join token": "{vo.model.INVITE_S}; {vo.model.JOIN_S}, or 1 hour for the token of `xos up --found`",
     "the difference between two clocks": "{vo.model.SKEW_S}",
+    "a token for transient nodes": "{vo.cda.nodes.membership.TRANSIENT_TOKEN_S_MAX}, and {vo.model.TRANSIENT_COUNT_MAX} joins",
+    "the silence after which a transient node is removed": (
+        "from {vo.cda.nodes.membership.SILENCE_S_MIN} to {vo.cda.nodes.membership.SILENCE_S_MAX}. Its checkpoints can then be "
+        "restored for {vo.records.checkpoint_signers.TRANSIENT_S}."
+    ),
     "labels of a node": (
         "{foundation.values.attested_attributes.LABELS_MAX}. A label, site or owner has up to 64 letters, digits and `_.:/+-`."
     ),

@@ -681,10 +681,14 @@ class JobsApi:
             if attested_attributes.may_match(asked, one.facts)
         ]
 
-    async def absent(self, attendance: Attendance) -> Absent:
-        """Return the nodes whose answers the listings that were made with `attendance` lack."""
+    async def absent(self, attendance: Attendance, *, with_transient: bool = False) -> Absent:
+        """Return the nodes whose answers the listings that were made with `attendance` lack. Transient nodes are expected to vanish."""
         registry = self._core.registry
-        return attendance.absent(await registry.attested_to_show() if registry and attendance.needs_registry else ())
+        absent = attendance.absent(await registry.attested_to_show() if registry and attendance.needs_registry else ())
+        if with_transient or registry is None or not absent.names:
+            return absent
+        transient = await registry.transient_among(absent.names)
+        return dataclasses.replace(absent, names=tuple(name for name in absent.names if name not in transient))
 
     def why_partial(self, hidden: Iterable[JobStatus]) -> str:
         """Return the warning for a listing that lacks these jobs of `Attendance.hidden`; "" if there are none."""

@@ -191,6 +191,7 @@ class RegistryView:
         self._line: Line | None = None
         self._turn = asyncio.Lock()
         self._used_s = -math.inf
+        self._transient: set[str] = set()
         self._nodes = Cached(self._fetch_nodes, clock_s)
         self._standing = Cached(self._fetch_standing, clock_s)
         self._images = Cached(self._fetch_images, clock_s)
@@ -218,6 +219,11 @@ class RegistryView:
     async def attested_to_show(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
         """Return the same for a listing, which does not wait for core nodes that are down."""
         return await self._covering(nodes).fresh_or_last() or {}
+
+    async def transient_among(self, nodes: Collection[str]) -> set[str]:
+        """Return those of these nodes that are known to be transient."""
+        await self.attested_to_show(nodes)
+        return self._transient.intersection(nodes)
 
     async def lacks(self, node: str) -> bool:
         """Tell whether the VO is known to have no such node."""
@@ -448,7 +454,12 @@ class RegistryView:
     async def _fetch_nodes(self) -> Mapping[str, Attested]:
         answer = await self._call("cda.node_list") or {"nodes": []}
         self._node_count = len(answer["nodes"])
-        return {row["node"]: msgspec.convert(row, Attested) for row in answer["nodes"]}
+        self._transient.clear()
+        return self._take(answer["nodes"])
+
+    def _take(self, rows: list[dict[str, Any]]) -> Mapping[str, Attested]:
+        self._transient.update(row["node"] for row in rows if row.get("transient_s"))
+        return {row["node"]: msgspec.convert(row, Attested) for row in rows}
 
     async def _fetch_excerpt(self, nodes: Collection[str]) -> Mapping[str, Attested]:
         try:
@@ -457,7 +468,8 @@ class RegistryView:
             if not isinstance(error.__cause__, RemoteError):
                 raise
             return await self._nodes.fresh()  # a core node of an earlier release takes no parameters
-        return {row["node"]: msgspec.convert(row, Attested) for row in answer["nodes"]}
+        self._transient.difference_update(nodes)
+        return self._take(answer["nodes"])
 
     async def _fetch_standing(self) -> str:
         answer = await self._call("cda.standing_on")

@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import Any
 
 import msgspec
@@ -689,6 +689,11 @@ class ManagerDriver:
         """Return what the nodes have reported about themselves; nothing while standing by."""
         machine = self._leader.machine if self._leader else None
         return machine.directory.node_facts() if machine else []
+
+    def silent_among(self, names: Iterable[str]) -> set[str] | None:
+        """See `Directory.silent_among`; None unless this one leads."""
+        machine = self._leader.machine if self._leader and self.leads else None
+        return machine.directory.silent_among(names, self.clock_s()) if machine else None
 
     def free_capacity(self) -> list[tuple[dict[str, Any], Resources]]:
         """Return the facts and the free capacity of the nodes that would start a job; nothing while standing by."""

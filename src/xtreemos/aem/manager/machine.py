@@ -979,9 +979,7 @@ class Machine:
         self._end_rests()
         for job in self._spreading.to_restart(self._jobs.values(), self._live_nodes(), self._now_s):
             self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGTERM
-        for name in self._personal.take_ended(self._is_removed):
-            del self._nodes[name]
-            self._due.pop(name, None)
+        self._forget_removed_nodes()
         self._set_misfits_apart()
         self._review_hours()
         self._end_those_without_folder()
@@ -994,6 +992,20 @@ class Machine:
         self._access.forget_old(self._now_s)
         self._scheduler.look_at_clock(self._nodes.values())
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
+
+    def _forget_removed_nodes(self) -> None:
+        """Drop the removed nodes that hold nothing. A full node stays while children of lost attempts may act on it."""
+        for node in [one for one in self._nodes.values() if not (one.jobs or one.parts or one.turns) and self._is_removed(one.name)]:
+            if node.member:
+                self._personal.remove(node)
+            elif self._now_s - node.last_s >= SAFE_S:
+                del self._shared[node.name]
+                self.table.forget(node.name)
+                self._scheduler.forget_node(node.name)
+            else:
+                continue
+            del self._nodes[node.name]
+            self._due.pop(node.name, None)
 
     def _set_misfits_apart(self) -> None:
         """Keep a job for which some node lacks the time or the privileges from blocking its line, in which only the first job is tried."""

@@ -119,11 +119,16 @@ class Directory:
         return bool(self._without_facts(self._unheard)) or (self._has_stalled and len(self._table.live) < len(self._members))
 
     def _up(self, only: Collection[str] | None, now_s: float) -> list[str]:
-        nodes = self._table.nodes
-        names = self._members if only is None else (name for name in only if name in self._members)
+        names = [name for name in (self._members if only is None else only) if name in self._members]
+        silent = self.silent_among(names, now_s) or ()
+        return [name for name in names if name not in silent]
+
+    def silent_among(self, names: Iterable[str], now_s: float) -> set[str] | None:
+        """Return those of these nodes that are down; None while nodes have not had the time to report since a takeover or stall."""
         if now_s - self._began_s < DOWN_S:
-            return list(names)
-        return [name for name in names if name in nodes and now_s - nodes[name].last_s < DOWN_S]
+            return None
+        nodes = self._table.nodes
+        return {name for name in names if name not in nodes or now_s - nodes[name].last_s >= DOWN_S}
 
     def _possible(self, asked: query.Query, need: Need) -> Iterable[str]:
         if need.visitor:

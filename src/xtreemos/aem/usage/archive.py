@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection
+from typing import Final
 
 from xtreemos.aem.usage import merge
 from xtreemos.aem.usage.merge import NodeDay, Progress
 from xtreemos.aem.usage.model import DAY_S, KEPT_DAYS, Period, Report, Row, date_of
 from xtreemos.vo.model import User
 from xtreemos.vo.registry.store import Bucket, RecordTable
+
+TRANSIENT_PROGRESS_S: Final = 8 * DAY_S
+"""The progress of a transient node is kept for this time after its last report, which is longer than any silence that it survives."""
 
 
 class Archive:
@@ -26,7 +30,16 @@ class Archive:
         """Tell whether the VO has a record of a user. Former members keep theirs."""
         return await RecordTable(self._bucket, "user", User).get(user) is not None
 
-    async def take(self, node: str, report: Report, *, joined_at: float, now_at: float, strangers: Collection[str] = ()) -> int:
+    async def take(
+        self,
+        node: str,
+        report: Report,
+        *,
+        joined_at: float,
+        now_at: float,
+        strangers: Collection[str] = (),
+        is_transient: bool = False,
+    ) -> int:
         """Merge a report of a node, and return the serial number up to which the VO has the changes of the node's store.
 
         The progress is written last, so the node repeats a report that was interrupted. The rows of `strangers` are dropped.
@@ -35,7 +48,8 @@ class Archive:
         first = held.record if held else Progress(node=node, joined_at=joined_at, created_at=report.created_at)
 
         def with_rows(day: int, rows: list[Row], old: NodeDay | None) -> NodeDay:
-            return merge.merged(old or NodeDay(node=node, day=day, joined_at=first.joined_at), report, rows, strangers)
+            record = old or NodeDay(node=node, day=day, joined_at=first.joined_at)
+            return merge.merged(record, report, rows, strangers, is_transient=is_transient)
 
         for day, rows in merge.rows_by_day(report, first.joined_at, now_at).items():
             month, _dash, number = date_of(day).rpartition("-")
@@ -43,7 +57,8 @@ class Archive:
             await RecordTable(self._bucket, f"usage.{month}.{number}", NodeDay).change(
                 node, functools.partial(with_rows, day, rows), ttl_s
             )
-        progress = await self._progress.change(node, lambda old: merge.progressed(old or first, report, now_at), KEPT_DAYS * DAY_S)
+        life_s = TRANSIENT_PROGRESS_S if is_transient else KEPT_DAYS * DAY_S
+        progress = await self._progress.change(node, lambda old: merge.progressed(old or first, report, now_at), life_s)
         return progress.serial
 
     async def days(self, period: Period) -> list[NodeDay]:

@@ -64,15 +64,18 @@ def rows_by_day(report: Report, joined_at: float, now_at: float) -> dict[int, li
     return dict(found)
 
 
-def merged(held: NodeDay, report: Report, rows: Iterable[Row], strangers: Collection[str] = ()) -> NodeDay:
+def merged(
+    held: NodeDay, report: Report, rows: Iterable[Row], strangers: Collection[str] = (), *, is_transient: bool = False
+) -> NodeDay:
     """Return a day's record with the rows that a report has for this day.
 
     The record shares its bucket with the VO's identities, so a node must not be able to inflate it. Rows are dropped if they name
-    `strangers`, who were never members, or exceed DAY_ROWS_MAX or DAY_STORES_MAX.
+    `strangers`, who were never members, or exceed DAY_ROWS_MAX or DAY_STORES_MAX. Many transient machines may have one name in
+    a day, so only their rows are limited.
     """
     users = dict(held.stores.get(report.store, {}))
     room, is_cut = DAY_ROWS_MAX - sum(map(len, held.stores.values())), held.is_cut
-    if not users and len(held.stores) >= DAY_STORES_MAX:
+    if not users and len(held.stores) >= DAY_STORES_MAX and not is_transient:
         room = 0
     for row in rows:
         if row.user in users:

@@ -520,8 +520,9 @@ def join(
     options = dict(locals())
 
     def work() -> None:
+        from xtreemos.foundation.clocks import span
         from xtreemos.node import start
-        from xtreemos.node.config import is_node
+        from xtreemos.node.config import is_node, load_node
         from xtreemos.node.core.growing import is_candidate
         from xtreemos.node.files.space import Gives
         from xtreemos.node.trial import report_trial_job
@@ -546,6 +547,8 @@ def join(
             settle_address(context.node_paths(), given)
         status = start.join(context.node_paths(), text, name=chosen, address=given or own_address(), core=core, gives=gives)
         print(f"node {status['node']} {'is a core node of' if core and status['core'] else 'has joined'} VO {status['joined']}")
+        if silence_s := load_node(context.node_paths()).transient_in.get(status["joined"]):
+            print(f"it is a transient node: it stores no replicas, and the VO removes it after a silence of {span(silence_s)}")
         _tell_local_networks(context.node_paths())
         if core and not is_candidate(context.node_paths(), status["joined"]):
             print("it is no core node: the token is for an ordinary node; for a core node an administrator runs: xos vo node invite --core")

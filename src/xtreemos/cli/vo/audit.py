@@ -19,6 +19,8 @@ from xtreemos.names import check_vo
 if TYPE_CHECKING:
     from xtreemos.vo.audit.search import Question
 
+NAMED_MAX = 8
+
 app = typer.Typer()
 
 
@@ -87,6 +89,7 @@ def _show_own(vo: str, question: Question, as_json: bool) -> None:
 
 def _show_all(vo: str | None, question: Question, nodes: list[str], as_json: bool) -> None:
     """Print what the machines answer. The command fails afterwards if any machine is missing or has a problem."""
+    from xtreemos.foundation.namelists import first_names
     from xtreemos.node.vo.audit import audit_text
     from xtreemos.vo.audit.search import COUNT_MAX
     from xtreemos.vo.errors import AuditBroken
@@ -99,6 +102,8 @@ def _show_all(vo: str | None, question: Question, nodes: list[str], as_json: boo
         text.show(answer["nodes"], as_json, safe_lines(verified))
     else:
         text.show(answer["rows"], as_json, "\n".join(map(audit_text, answer["rows"])) or "no entry matches")
+    if away := answer.get("away"):  # an agent of an earlier release does not tell
+        text.note(f"transient nodes that are away were left out: {first_names(away, NAMED_MAX)}")
     troubled = [row for row in answer["nodes"] if row["problem"]]
     for row in troubled:
         text.note(f"{row['node']}{'' if row['answered'] else ' did not answer'}: {row['problem']}")

@@ -78,7 +78,8 @@ def _given(site: str | None, owner: str | None, labels: list[str] | None) -> dic
 def _node_line(row: dict[str, Any]) -> str:
     values = {"site": row.get("site"), "owner": row.get("owner"), "labels": ",".join(row.get("labels", ()))}
     attested = "".join(f"  {name}={value}" for name, value in values.items() if value)
-    return f"{row['node']:<20} {'core' if row['core'] else 'resource':<10} {' '.join(row['addresses'])}{attested}"
+    kind = "core" if row["core"] else "transient" if row.get("transient_s") else "resource"
+    return f"{row['node']:<20} {kind:<10} {' '.join(row['addresses'])}{attested}"
 
 
 def _print(answer: Any, as_json: bool, text: str) -> None:
@@ -584,18 +585,38 @@ def resource_invite(
     site: Site = None,
     owner: Owner = None,
     label: Labels = None,
-    count: Annotated[int, typer.Option(metavar="N", help="How many machines may join with this token.")] = 1,
+    count: Annotated[int | None, typer.Option(metavar="N", help="How many machines may join with this token; one by default, and 100,000 with --transient.")] = None,
+    transient: Annotated[bool, typer.Option("--transient", help="Invite machines that may vanish, such as rented ones. They store no replicas, and are removed when they fall silent.")] = False,
+    remove_after: Annotated[str | None, typer.Option(metavar="TIME", help="With --transient: the silence after which a machine is removed; 10m by default.")] = None,
+    life: Annotated[str | None, typer.Option("--for", metavar="TIME", help="With --transient: how long the token is valid; 90d by default, and 365d at most.")] = None,
 ) -> None:
-    """Make a token with which a machine's owner lets it join (administrators). It is valid for a day, and by default for one use."""
+    """Make a token with which a machine's owner lets it join (administrators). By default it is valid for a day and for one use."""
     from xtreemos.vo.client.member_calls import ask_new
 
+    if not transient and (remove_after is not None or life is not None):
+        context.fail(UsageError("--remove-after and --for go with --transient"))
     given = _given(site, owner, label)
-    params = {"core": core, "attested": given} if given else {"core": core}  # earlier core nodes know neither `attested` nor `count`
-    if count == 1:
-        answer = _cda("resource_invite", params, vo)
-    else:
-        answer = context.run(ask_new(vo_members.asker(vo), "resource_invite", {**params, "count": count}))
-    _print(answer, as_json, join_lines(answer["token"], count, core=core))
+    params: dict[str, Any] = {"core": core, "attested": given} if given else {"core": core}  # earlier core nodes know neither `attested` nor `count`
+    if transient:
+        params |= _transient_terms(remove_after, life, count)
+    elif count not in (None, 1):
+        params["count"] = count
+    answer = context.run(ask_new(vo_members.asker(vo), "resource_invite", params)) if "count" in params else _cda("resource_invite", params, vo)
+    lines = join_lines(answer["token"], params.get("count", 1), core=core)
+    if transient:
+        lines = f"until {moment(answer['expires_at'])}, a machine joins as a transient node with:\n  xos join {answer['token']}"
+    _print(answer, as_json, lines)
+
+
+def _transient_terms(remove_after: str | None, life: str | None, count: int | None) -> dict[str, int]:
+    from xtreemos.aem.options import duration_s
+    from xtreemos.vo.model import TRANSIENT_COUNT_MAX
+
+    try:
+        silence_s, life_s = duration_s("10m" if remove_after is None else remove_after), duration_s("90d" if life is None else life)
+    except ArgumentTypeError as error:
+        context.fail(UsageError(str(error), ""))
+    return {"transient_s": int(silence_s), "life_s": int(life_s), "count": TRANSIENT_COUNT_MAX if count is None else count}
 
 
 def join_lines(token: str, count: int, *, core: bool = False) -> str:

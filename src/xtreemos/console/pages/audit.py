@@ -68,6 +68,7 @@ async def _search(request: web.Request, session: Session) -> View:
         rows=[row | {"subject": subject_of(row), "time": _typed(row["at"])} for row in reversed(answer["rows"])],
         is_cut=len(answer["rows"]) >= COUNT_MAX,
         troubled=[one for one in answer["nodes"] if one["problem"]],
+        away=answer.get("away", ()),
         earlier=until and _typed(until),
         printable=printable,
     )

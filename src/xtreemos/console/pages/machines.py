@@ -23,6 +23,7 @@ from xtreemos.console.rendering import utc
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound, XosError
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.util.grid_clock import off_line
 from xtreemos.xtreemfs.health import ANSWER_S, Report
 
@@ -81,7 +82,15 @@ def machines_of(registered: Sequence[Mapping[str, Any]], answers: Sequence[Candi
     up = {one.node: one for one in answers}
     entries = [{"site": "", "owner": "", "labels": (), **entry} for entry in registered]  # earlier core nodes attest nothing
     entries.sort(key=lambda entry: (not entry["site"], entry["site"], entry["node"]))
-    return [Machine(entry, up.get(entry["node"]), condition_of(up.get(entry["node"]))) for entry in entries]
+    return [_machine(entry, up.get(entry["node"])) for entry in entries]
+
+
+def _machine(entry: Mapping[str, Any], answer: Candidate | None) -> Machine:
+    if answer is None and (silence_s := entry.get("transient_s")):
+        return Machine(
+            entry, None, Condition("waiting", "away", f"it is transient, and is removed after a silence of {span(silence_s)}")
+        )
+    return Machine(entry, answer, condition_of(answer))
 
 
 async def _all(session: Session) -> list[Machine]:

@@ -167,6 +167,7 @@ _NODES: Final = {
         {
             "Print a token with which a machine joins": "xos vo node invite",
             "Print one for ten machines of a site": "xos vo node invite --count 10 --site lyon --owner uni-a",
+            "Print one for the image of rented machines": "xos vo node invite --transient --for 180d --label rented",
         },
     ),
     "xos vo node list": Details(Place.LOGIN, {"List all nodes": "xos vo node list"}),

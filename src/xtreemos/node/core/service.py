@@ -127,7 +127,7 @@ class CoreService(Component):
         return (self.fabric_disk.told.users if self.fabric_disk is not None else "").encode()
 
     async def _serve(self, runtime: VoRuntime) -> None:
-        from xtreemos.node.core import guarding, old_logins, sealing
+        from xtreemos.node.core import guarding, old_logins, sealing, transient_nodes
 
         node = self._node
         assert self.grid is not None
@@ -151,6 +151,7 @@ class CoreService(Component):
         node.spawn(guarding.keep_for_ever(runtime), f"reply guard {runtime.vo}")
         node.spawn(old_logins.disconnect_for_ever(runtime, self.system), f"old logins {runtime.vo}")
         node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
+        node.spawn(transient_nodes.remove_silent_for_ever(runtime), f"transient nodes {runtime.vo}")
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:
         """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""

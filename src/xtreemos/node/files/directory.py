@@ -182,7 +182,7 @@ class DirService:
         return True
 
     async def put_remote(self, call: ServerCall) -> Any:
-        """`dir.put {key, value}` of a node: writes the record of its own OSD, `osd.NODE`, and nothing else. A node cannot move a volume or name a signing key."""
+        """`dir.put {key, value}` of a node: writes the record of its own OSD, `osd.NODE`, and nothing else; a transient node is refused. A node cannot move a volume or name a signing key."""
         runtime = self._runtime(call.caller.vo)
         key, value = str(call.params.get("key")), bytes(call.params.get("value") or b"")
         if key != f"osd.{call.caller.name}":
@@ -192,6 +192,9 @@ class DirService:
         if runtime.secrets is None:
             raise PermissionRefused(f"node {self._node} is no core node of VO {runtime.vo}", "ask a core node")
         await _check_node(runtime, call.caller.name)
+        if runtime.is_transient(call.caller.name):  # no replica is placed on an object server without a record
+            runtime.admission.refuse(str(call.caller), "dir.put", "a transient node stores no replicas")
+            raise PermissionRefused(f"{call.caller.name} is a transient node of VO {runtime.vo}, and stores no replicas")
         await write(runtime, key, value)
         return {}
 

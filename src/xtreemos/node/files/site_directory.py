@@ -85,6 +85,8 @@ class SiteView:
         for derived, value in self._derive(key):
             if self._sent.get(derived) != value:
                 self._sent[derived] = value
+                if value is None:
+                    del self._sent[derived]
                 yield derived, value
 
     def _derive(self, key: str) -> Iterator[tuple[str, bytes | None]]:

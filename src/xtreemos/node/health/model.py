@@ -44,6 +44,8 @@ class SiteState(msgspec.Struct, frozen=True, kw_only=True):
 
     up: dict[str, list[str] | None]
     """The troubles of each node that reports to the manager; None if its release publishes none."""
+    away: list[str] = []
+    """The transient nodes that do not report. They are no problem, and no figure counts them."""
     unfinished_jobs: Count = 0
     queued_jobs: Count = 0
     streams: dict[str, tuple[Count, Annotated[int, msgspec.Meta(ge=1)]]] = {}

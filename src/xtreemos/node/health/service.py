@@ -62,7 +62,11 @@ class Health(Component):
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     def methods(self) -> dict[str, Handler]:
-        return {"health.vo": guarded(frozenset({"user"}), self._of_vo), "health.head": guarded(frozenset({"node"}), self._of_head)}
+        return {
+            "health.vo": guarded(frozenset({"user"}), self._of_vo),
+            "health.head": guarded(frozenset({"node"}), self._of_head),
+            "health.silent": guarded(frozenset({"node"}), self._silent),
+        }
 
     def facts(self, vo: str) -> dict[str, Any]:
         return {troubles.FACT: self._published.get(vo, [])}
@@ -109,6 +113,11 @@ class Health(Component):
     async def _of_head(self, call: ServerCall) -> Any:
         """`health.head` of a node: `{troubles, backup_age_s, core_backup, site}`, the state of this node and, if it runs the job manager, of its site's nodes and queue."""
         return msgspec.to_builtins(await self._own_report(self._node.vos[call.caller.vo]))
+
+    async def _silent(self, call: ServerCall) -> list[str] | None:
+        """`health.silent` of a node: the names of this site's transient nodes that do not report; nil unless this node's job manager can tell."""
+        names = self._node.vos[call.caller.vo].silent_transient_nodes()
+        return None if names is None else sorted(names)
 
     async def _own_report(self, runtime: VoRuntime) -> HeadReport:
         age_s = None
@@ -229,8 +238,10 @@ async def _site_state(runtime: VoRuntime) -> SiteState | None:
     fills = zip(names, await side_by_side(runtime.port.fill, names), strict=True)
     plans = await runtime.backup_schedule.rows() if runtime.backup_schedule else []
     account = await runtime.cda.desk.registry.account.get("jwt") if runtime.cda else None
+    reporting = {facts["node"]: troubles.in_facts(facts) for facts in known if facts["node"] in up}
     return SiteState(
-        up={facts["node"]: troubles.in_facts(facts) for facts in known if facts["node"] in up},
+        up=reporting,
+        away=sorted(filter(runtime.is_transient, runtime.site_nodes.difference(reporting))),
         unfinished_jobs=counts["live"],
         queued_jobs=counts["queued"],
         streams={name: (fill.used_bytes, fill.bytes_max) for name, fill in fills if fill.bytes_max > 0},

@@ -149,12 +149,13 @@ class _Verdict:
 
     def _nodes(self) -> str:
         sites, up, down = self._facts.sites, list[list[str] | None](), list[str]()
+        expected = {name: set(site.nodes).difference(site.state.away if site.state else ()) for name, site in sites.items()}
         for name, site in sites.items():
-            self._figure("nodes", len(site.nodes), site=name)
+            self._figure("nodes", len(expected[name]), site=name)
             if state := site.state:
                 own = [state.up[node] for node in site.nodes if node in state.up]  # a head is believed about its own site only
                 up += own
-                down += [node for node in site.nodes if node not in state.up and site.heads.get(node) != "silent"]
+                down += [node for node in expected[name] if node not in state.up and site.heads.get(node) != "silent"]
                 self._figure("nodes_up", len(own), site=name)
         if down:
             remedy = f"{_START}; if it is gone for good: `xos vo node remove NODE`"
@@ -164,7 +165,9 @@ class _Verdict:
             self._add(
                 "nodes", "warn", f"there is no connection to {_named(away)}", "`xos personal up` tries again, and says why it fails"
             )
-        summary = f"{len(up) + sum(personal.values())} of {sum(len(site.nodes) for site in sites.values()) + len(personal)} up"
+        summary = f"{len(up) + sum(personal.values())} of {sum(map(len, expected.values())) + len(personal)} up"
+        if away_count := sum(len(site.nodes) - len(expected[name]) for name, site in sites.items()):
+            summary += f"; transient nodes that are away: {away_count}"
         if unknown := sites.keys() - self._states.keys():
             for area in ("nodes", "certificates", "stores"):
                 self._add(area, "unknown", f"the nodes of site {_named(unknown)} were not checked", "see the problem of the queue")

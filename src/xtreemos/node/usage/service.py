@@ -65,7 +65,10 @@ class UsageService(Component):
             raise NotFound(f"VO {runtime.vo} has no node {call.caller.name}")
         absent = {row.user for row in report.rows if row.user not in runtime.users}  # former members, or invented names
         strangers = {name for name in absent if not await archive.knows(name)}
-        return {"serial": await archive.take(node.name, report, joined_at=node.joined_at, now_at=time.time(), strangers=strangers)}
+        serial = await archive.take(
+            node.name, report, joined_at=node.joined_at, now_at=time.time(), strangers=strangers, is_transient=node.transient_s > 0
+        )
+        return {"serial": serial}
 
     async def summary(self, call: ServerCall) -> Any:
         """`usage.summary {first, last, by}` of a user: `{rows, total, only_user, groups, gaps}` for up to 31 days. Only an administrator's rows include other members."""
@@ -77,7 +80,8 @@ class UsageService(Component):
         async with self._summing:
             progress = await archive.progress()  # first: the totals are then at least as new as it says
             records = await archive.days(period)
-            gaps = summary.missing({name: node.joined_at for name, node in runtime.nodes.items()}, progress, period, time.time())
+            expected = {name: node.joined_at for name, node in runtime.nodes.items() if not node.transient_s}
+            gaps = summary.missing(expected, progress, period, time.time())
             groups = {name: user.groups for name, user in runtime.users.items()}
 
             def add_up() -> summary.Summary:

@@ -15,7 +15,7 @@ import time
 from typing import Any, Final
 
 from xtreemos.errors import UsageError, XosError
-from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.async_tasks import despite_full_disk, despite_outages
 from xtreemos.node.vo.runtime import VoRuntime
@@ -65,10 +65,15 @@ def warning(trust: Trust, now: float, *, root_here: bool) -> str:
     )
 
 
-def trouble(runtime: VoRuntime) -> str:
-    """Say what of a VO ends soon, or has ended for this machine; "" if nothing does."""
+def trouble(runtime: VoRuntime, transient_s: int) -> str:
+    """Say what of a VO ends soon, or has ended for this machine; "" if nothing does. For `transient_s` see `Node`."""
     if runtime.is_out and runtime.member:
         return "this node was taken out of the VO; `xos leave --user`, then join with a new token"
+    if runtime.is_out and transient_s:
+        return (
+            f"this transient node was taken out of the VO, which happens after a silence of {span(transient_s)}; "
+            f"run `xos join` again with its token or a new one, or: xos leave {runtime.vo}"
+        )
     if runtime.is_out:
         return f"this machine was taken out of the VO; join again with a new token, or: xos leave {runtime.vo}"
     return warning(runtime.issued.trust, time.time(), root_here=has_root(runtime.folder))

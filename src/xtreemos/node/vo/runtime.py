@@ -486,6 +486,14 @@ class VoRuntime:
             return personal_view.has_ended(self.personal.get(node), self.revoked, time.time())
         return node not in self.nodes and self.revoked.is_revoked("", node, 0, "node")
 
+    def is_transient(self, node: str) -> bool:
+        """Tell whether a node that this one `knows` is transient."""
+        return node in self.nodes and self.nodes[node].transient_s > 0
+
+    def silent_transient_nodes(self) -> set[str] | None:
+        """Return the transient nodes of this site that do not report; None unless this node runs a job manager that can tell."""
+        return self.manager.silent_among(filter(self.is_transient, self.site_nodes)) if self.manager else None
+
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
         """Stand for manager of the VO's jobs, serve the logs of its groups, carry out end dates and start nightly backups from now on, unless this node was taken out."""
         from xtreemos.node.vo.applications import are_others_upgraded, serve_applications

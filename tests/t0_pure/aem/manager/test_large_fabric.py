@@ -261,3 +261,30 @@ def test_free_capacity_leaves_out_full_and_silent_nodes_and_what_jobs_have_booke
     grid.submit(1, memory_bytes=1 << 30)
     [(_said, after)] = grid.machine.directory.free_capacity()
     assert before - after == Resources(memory_bytes=1 << 30, slots=1)
+
+
+def test_removed_nodes_leave_the_table_and_a_new_machine_can_take_a_name():
+    grid = Grid(40)
+    grid.submit(1, where="node==n39", retry=1)
+    grid.submit(2, where="tags==rare")  # it gets a sieve
+    grid.removed.update(gone := [f"n{at}" for at in range(20, 40)])
+    grid.second(without=gone)
+    assert grid.machine.statistics()["nodes"] == 40, "children of lost attempts may still act there"
+    for _ in range(30):
+        grid.second(without=gone)
+    table = grid.machine.table
+    assert {len(one) for one in (table.nodes, table.live, table.expected, table.groups.by_word("node"))} == {20}
+    assert (grid.machine.statistics()["nodes"], grid.row(1).state) == (20, State.QUEUED)
+    grid.removed.remove("n39")
+    grid.beat("n39", store="another", facts=grid.facts["n39"])
+    grid.wait(1)
+    assert (grid.row(1).node, grid.row(1).store, grid.row(1).attempt) == ("n39", "another", 2)
+
+
+def test_a_new_manager_calls_no_node_silent_before_all_could_report():
+    grid = Grid(20)
+    asked = ["n1", "n2", "unknown"]
+    assert grid.machine.directory.silent_among(asked, grid.now_s) is None
+    for _ in range(10):
+        grid.second(without=["n2"])
+    assert grid.machine.directory.silent_among(asked, grid.now_s) == {"n2", "unknown"}

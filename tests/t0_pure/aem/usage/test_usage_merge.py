@@ -68,6 +68,13 @@ def test_a_day_has_a_bounded_number_of_stores():
     assert believed(held, MIDNIGHT + 3600) == ({"alice": Totals(cpu_s=DAY_STORES_MAX), "bob": Totals(cpu_s=1)}, True)
 
 
+def test_the_use_of_all_transient_machines_that_had_one_name_in_a_day_is_kept():
+    held = after_all([])
+    for sent in (report(f"{index:016x}", alice=1) for index in range(50)):
+        held = merged(held, sent, sent.rows, is_transient=True)
+    assert believed(held, MIDNIGHT + 3600) == ({"alice": Totals(cpu_s=50)}, False)
+
+
 def test_days_in_the_future_before_the_join_or_beyond_retention_are_dropped():
     days = [DAY - KEPT_DAYS - 1, DAY - 3, DAY - 1, DAY, DAY + 1]
     sent = Report(ONE, 0, SIZE, 0, 1, tuple(Row(day, "alice", Totals(1)) for day in days))

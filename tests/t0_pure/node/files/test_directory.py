@@ -39,6 +39,7 @@ def written(monkeypatch, *nodes):
 
     async def scene():
         runtime = SimpleNamespace(vo="demo", secrets=object(), nodes=dict.fromkeys(nodes), synced=asyncio.Event(), reach=Reach(), clock_off_s=0)
+        runtime.is_transient = lambda _node: False
         runtime.synced.set()
         service = directory.DirService({"demo": runtime}, "n1")
         for handler, caller, params in (
@@ -141,7 +142,7 @@ def test_new_files_do_not_wait_for_a_node_that_has_stopped_giving_storage(state)
     assert (osd_selection.awaited([before], {"n2"}), osd_selection.awaited([after], {"n2"}), runtime.ask_core.call_count) == (["n2"], [], 2)
 
 
-def ask_for(key, value, *, serves=True, attested=NOTHING):
+def ask_for(key, value, *, serves=True, attested=NOTHING, is_transient=False):
     """Have node n2 ask a core node to write a record."""
 
     async def served_cda():
@@ -149,10 +150,18 @@ def ask_for(key, value, *, serves=True, attested=NOTHING):
             raise TimeoutError
 
     runtime = SimpleNamespace(vo="demo", fabric=None, secrets=object(), nodes={"n2": SimpleNamespace(core=False)}, synced=asyncio.Event(), served_cda=served_cda)
-    runtime.attested = lambda _node: attested
+    runtime.attested, runtime.is_transient, runtime.admission = lambda _node: attested, lambda _node: is_transient, Mock()
     runtime.synced.set()
     call = SimpleNamespace(caller=Caller("node", vo="demo", name="n2"), params={"key": key, "value": value})
     asyncio.run(directory.DirService({"demo": runtime}, "n1").put_remote(call))
+
+
+def test_a_transient_node_gets_no_record_of_an_object_server(monkeypatch):
+    monkeypatch.setattr(directory, "write", write := AsyncMock())
+    with pytest.raises(PermissionRefused, match="stores no replicas"):
+        ask_for(**OSD, is_transient=True)
+    ask_for(**OSD)
+    assert write.await_count == 1
 
 
 @pytest.mark.parametrize("key", ["osd.n1", "mrc.n2", "volume.v"])

@@ -117,7 +117,7 @@ async def _selected(api: JobsApi, label: str | None) -> tuple[list[str], XosErro
 
 async def _gap(api: JobsApi, label: str | None, listed: Sequence[JobStatus], attendance: Attendance) -> XosError | None:
     """Return the error for a listing that may lack selected jobs. A job means only its descendants, but a person means all jobs."""
-    if absent := await api.absent(attendance):
+    if absent := await api.absent(attendance, with_transient=True):
         return TryLater(absent.line("jobs there may still run"), "repeat the command later")
     hidden: Sequence[JobStatus] = attendance.hidden if api.own_job and interactive.is_session(api.own_job) else ()
     if label is not None:

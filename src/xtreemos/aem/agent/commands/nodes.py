@@ -44,6 +44,8 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     nodes = sorted(await api.nodes(where, attendance=attendance), key=lambda one: one.node)
     if absent := await api.absent(attendance):
         await call.warn(absent.line(listings.INCOMPLETE))
+    if args.all:
+        absent = await api.absent(attendance, with_transient=True)
     late = await api.late_nodes(attendance.late.names, where)
     excluded = await api.excluded([*nodes, *late])
     if args.json:

@@ -228,7 +228,7 @@ async def _named(api: JobsApi, names: Sequence[str], call: Invocation, attendanc
     try:
         return await api.get_visible(names, attendance=attendance)
     except JobUnknown:
-        if absent := await api.absent(attendance):
+        if absent := await api.absent(attendance, with_transient=True):
             await call.warn(absent.line("the job may be there"))
         raise
 

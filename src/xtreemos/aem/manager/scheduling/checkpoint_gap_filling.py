@@ -68,6 +68,10 @@ class GapFilling:
         self._save_s.update({job: offers[job] for job in here if job in offers})
         return [job for job in here if (job, job.row.attempt) in self._asked_s]
 
+    def forget_node(self, name: str) -> None:
+        """Forget a removed node, which sends no last report."""
+        self._nodes.pop(name, None)
+
     def review(self, nodes: Nodes, now_s: float) -> list[Leaver]:
         """Return the fillers that have to leave now. A filler runs on if no job waits any more, or if preemption was switched off."""
         found, asked_s = [], dict[tuple[Job, int], float]()

@@ -164,6 +164,12 @@ class NodeBlocklist:
                 del self._suspects[key]
         self._members = Counter(node for names in self._reported.values() for node in names)
 
+    def forget_node(self, name: str) -> None:
+        """Forget the failures on a removed node."""
+        for work in (*self._works.values(), *self._suspects.values()):
+            work.streaks.pop(name, None)
+        self._review_s = -math.inf
+
     def members_on(self, node: str) -> int:
         """Return how many members' work fails at once on a node, although it has lasted or succeeded elsewhere."""
         return self._members.get(node, 0)

@@ -243,6 +243,11 @@ class Scheduler:
         self.failing.review(self._table.nodes.values(), now_s)
         self._patience.review(self.queue.lines(), nodes, now_s)
 
+    def forget_node(self, name: str) -> None:
+        """Forget a removed node, so that a later machine of its name starts afresh."""
+        self.failing.forget_node(name)
+        self.gaps.forget_node(name)
+
     def ended(self, job: Job, record: Mapping[str, Any]) -> None:
         """Learn from the exit record of an attempt that is still placed."""
         self._ahead.ended(job, record, self._now_s())

@@ -45,6 +45,11 @@ class Groups:
             self._nodes.setdefault((name, type(value)), {}).setdefault(value, {})[node] = None
         self._pairs[node] = now
 
+    def remove(self, node: str) -> None:
+        """Forget a node."""
+        self.put(node, {})
+        del self._pairs[node]
+
     def by_word(self, name: str) -> Mapping[Scalar, Collection[str]]:
         """Return the nodes by the words that they have for an attribute."""
         return self._nodes.get((name, str), {})

@@ -64,6 +64,12 @@ class Sieve:
     full: dict[str, None] = field(default_factory=dict)
     closed: dict[str, None] = field(default_factory=dict)
 
+    def remove(self, name: str) -> None:
+        """Take a node out, if it is there."""
+        self.hopeful.put(name, None)
+        self.full.pop(name, None)
+        self.closed.pop(name, None)
+
 
 def level_of(node: NodeView) -> int:
     """Return how busy a node is; 0 if it is idle."""
@@ -114,6 +120,15 @@ class NodeTable:
     def touch(self, name: str) -> None:
         """Note that a node may have changed."""
         self._touched[name] = None
+
+    def forget(self, name: str) -> None:
+        """Drop everything about a node that `nodes` no longer has."""
+        for table in (self.live, self.earlier, self.expected, self._touched, self._marks, self._versions):
+            table.pop(name, None)
+        self.groups.remove(name)
+        self._levels.put(name, None)
+        for sieve in self._sieves.values():
+            sieve.remove(name)
 
     def set_live(self, node: NodeView, is_live: bool) -> None:
         """Say whether a node may get jobs."""
@@ -220,9 +235,7 @@ class NodeTable:
         """Reservations depend on the job and on the time, so a node that has some is hopeful if it suits at all."""
         sieve.version = self._version
         for name in names:
-            sieve.hopeful.put(name, None)
-            sieve.full.pop(name, None)
-            sieve.closed.pop(name, None)
+            sieve.remove(name)
             if (node := self.live.get(name)) is None:
                 continue
             self.examined += 1

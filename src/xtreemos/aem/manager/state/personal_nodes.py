@@ -37,11 +37,8 @@ class PersonalNodes:
         """Return how many jobs are placed on a member's nodes. They are not in the member's account."""
         return sum(len(node.jobs) for node in self._nodes.get(user, {}).values())
 
-    def take_ended(self, is_removed: Callable[[str], bool]) -> list[str]:
-        """Forget the nodes that have ended and have no jobs left, and return their names."""
-        ended = [one for own in self._nodes.values() for one in own.values() if not one.jobs and is_removed(one.name)]
-        for node in ended:
-            del self._nodes[node.member][node.name]
-            if not self._nodes[node.member]:
-                del self._nodes[node.member]
-        return [node.name for node in ended]
+    def remove(self, node: NodeView) -> None:
+        """Forget a node that has ended."""
+        del self._nodes[node.member][node.name]
+        if not self._nodes[node.member]:
+            del self._nodes[node.member]

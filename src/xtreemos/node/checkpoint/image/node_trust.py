@@ -290,7 +290,8 @@ class Trust:
             return
         if is_revoked or (runtime.synced.is_set() and not is_member):
             raise BadImage(
-                f"the checkpoint was saved by node {signer.name}, which has left VO {signer.vo} as compromised, or before release 0.4"
+                f"the checkpoint was saved by node {signer.name}, which has left VO {signer.vo} as compromised, or before release 0.4, "
+                f"or as a transient node more than {checkpoint_signers.TRANSIENT_S // 86400} days ago"
             )
         if runtime.has_held(certificate):
             return

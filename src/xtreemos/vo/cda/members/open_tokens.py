@@ -50,7 +50,7 @@ class OpenTokens:
     def _kind_of(self, key: str, token: TokenRecord) -> str:
         """Return "" for an invitation that was replaced or withdrawn."""
         if token.kind == "join":
-            return "core-join" if token.core else "join"
+            return "core-join" if token.core else "transient-join" if token.transient_s else "join"
         user = self._desk.roster.records.get(token.user)
         if user is None or not is_awaited(user, key):
             return ""

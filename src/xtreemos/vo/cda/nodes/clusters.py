@@ -66,7 +66,10 @@ class Clusters:
     async def found(self, caller: Caller, params: FoundParams) -> dict[str, Any]:
         """Make the calling node the first machine of a cluster; answers `{}`. Only its founder can found an empty cluster again."""
         name = check_full_node(params.cluster)
-        founder = (await self._free_node(caller, name)).owner
+        node = await self._free_node(caller, name)
+        if node.transient_s:  # the cluster's name would stay taken for ever
+            raise NotAllowed("a transient node cannot found a cluster", "found it on another machine, and join it with a token")
+        founder = node.owner
         if await self._registry.has_had_node(name):
             raise AlreadyThere(f"{name} is the name of a present or recent node", "choose another name for the cluster")
         if sum(one.founder == founder and one.name != name for one in await self._registry.clusters.all()) >= NAMES_EACH_MAX:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import ipaddress
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Final
 
@@ -18,6 +19,8 @@ from xtreemos import names
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.foundation import releases
+from xtreemos.foundation.clocks import span
 from xtreemos.foundation.values.attested_attributes import Attested, checked
 from xtreemos.names import check_node
 from xtreemos.vo.cda.core import personal_grants, token_makers
@@ -29,6 +32,7 @@ from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMemb
 from xtreemos.vo.model import (
     JOIN_S,
     NODE_CREDENTIAL_S,
+    TRANSIENT_COUNT_MAX,
     Consent,
     Issue,
     Node,
@@ -51,6 +55,10 @@ StatedRelease = Annotated[str, msgspec.Meta(pattern=r"\A([0-9]{1,3}\.[0-9]{1,3})
 CONSENT_S_MAX: Final = 3600
 ADDRESSES_MAX: Final = 8
 TOKEN_COUNT_MAX: Final = 1000
+TRANSIENT_TOKEN_S_MAX: Final = 365 * 86400
+SILENCE_S_MIN: Final = 30
+"""The attempts on a silent node are frozen before that."""
+SILENCE_S_MAX: Final = 7 * 86400
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
 
 
@@ -61,6 +69,7 @@ class ResourceInviteParams(msgspec.Struct, forbid_unknown_fields=True):
     life_s: int = JOIN_S
     attested: Attested = Attested()
     count: int = 1
+    transient_s: int | None = None
 
 
 class JoinParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -131,6 +140,38 @@ def check_token_count(count: int, *, core: bool) -> int:
     return count
 
 
+def check_transient_token(params: ResourceInviteParams, silence_s: int) -> None:
+    """Raise UsageError unless a token for transient nodes may have these parameters."""
+    if params.core:
+        raise UsageError("a core node cannot be transient", "leave out --core or --transient")
+    if not SILENCE_S_MIN <= silence_s <= SILENCE_S_MAX:
+        raise UsageError(f"a transient node is removed after a silence of {span(SILENCE_S_MIN)} to {span(SILENCE_S_MAX)}")
+    if not 60 <= params.life_s <= TRANSIENT_TOKEN_S_MAX:
+        raise UsageError(f"a token for transient nodes is valid for 60 s to {span(TRANSIENT_TOKEN_S_MAX)}")
+    if not 1 <= params.count <= TRANSIENT_COUNT_MAX:
+        raise UsageError(f"a token for transient nodes admits 1 to {TRANSIENT_COUNT_MAX:,} machines")
+
+
+def check_rejoin(vo: str, node: Node, owner: str, token: TokenRecord) -> None:
+    """Raise AlreadyThere or NotAllowed unless the machine with the key `owner` may take a node's place with a token."""
+    name = node.name
+    if node.owner != owner:
+        remedy = f"if that machine is lost: xos vo node remove {name}"
+        if node.transient_s:
+            remedy = f"try again when that machine has been silent for {span(node.transient_s)}"
+        raise AlreadyThere(f"VO {vo} has another machine named {name}", f"join under another name: --name; or {remedy}")
+    if node.core and not token.core:
+        raise NotAllowed(
+            f"{name} is a core node of VO {vo}: this token would make it a plain one",
+            "use one of `xos vo node invite --core`, with --core",
+        )
+    if token.transient_s and not node.transient_s:
+        raise NotAllowed(
+            f"{name} may store replicas of VO {vo}: this token would make it a transient node, which stores none",
+            f"first: xos fs drain, and: xos leave {vo}",
+        )
+
+
 class Machines:
     """The handlers; state is in the registry."""
 
@@ -142,7 +183,12 @@ class Machines:
         """Make a token for `count` machines, which get the `attested` site, owner and labels; answers `{token, expires_at, core}`."""
         desk, now = self.desk, self.desk.now()
         token = make_token("join", vo=desk.vo, endpoints=desk.endpoints, ca=desk.keys.secrets.root_sha256, rng=desk.rng)
-        life_s = max(60, min(params.life_s, JOIN_S))
+        if params.transient_s is None:
+            life_s, count = max(60, min(params.life_s, JOIN_S)), check_token_count(params.count, core=params.core)
+        else:
+            check_transient_token(params, params.transient_s)
+            releases.require_assured(await desk.registry.oldest_release(), releases.Feature.TRANSIENT_NODES, "transient nodes")
+            life_s, count = params.life_s, params.count
         record = TokenRecord(
             kind="join",
             secret_sha256=secret_hash(token.secret),
@@ -150,8 +196,9 @@ class Machines:
             made_by=str(caller),
             core=params.core,
             attested=checked(params.attested),
-            uses_left=check_token_count(params.count, core=params.core),
-            count=params.count,
+            uses_left=count,
+            count=count,
+            transient_s=params.transient_s or 0,
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=life_s)
         return {"token": token.text(), "expires_at": record.expires_at, "core": params.core}
@@ -166,7 +213,7 @@ class Machines:
         return {"revoked": len(revoked)}
 
     async def join_node(self, _caller: Caller, params: JoinParams) -> dict[str, Any]:
-        """Make a machine a node; answers `{credentials, document, core, extra}`."""
+        """Make a machine a node; answers `{credentials, document, core, extra, transient_s?}`."""
         desk, now = self.desk, self.desk.now()
         name, addresses = names.check_full_node(params.node), check_addresses(params.addresses)
         token = await self._valid_token(params)
@@ -181,18 +228,10 @@ class Machines:
             raise Replayed(f"{name} has joined by this request already", "run `xos join` again")
         if await desk.registry.clusters.get(name):
             raise AlreadyThere(f"VO {desk.vo} has a cluster named {name}", "join under another name: --name")
-        if held and held.record.owner != owner:
-            raise AlreadyThere(
-                f"VO {desk.vo} has another machine named {name}",
-                f"join under another name: --name; or if that machine is lost: xos vo node remove {name}",
-            )
+        if held:
+            check_rejoin(desk.vo, held.record, owner, token.record)
         if token.record.core:
             await self._check_place(name)
-        if held and held.record.core and not token.record.core:
-            raise NotAllowed(
-                f"{name} is a core node of VO {desk.vo}: this token would make it a plain one",
-                "use one of `xos vo node invite --core`, with --core",
-            )
         if held and (token.record.core or token.record.attested):
             await self._check_stays_head(name, "" if token.record.core else token.record.attested.site)
         extra = await self._extra(name, addresses, params, core=token.record.core)  # may refuse, so before anything is changed
@@ -212,13 +251,18 @@ class Machines:
             issues=(issue,),
             attested=msgspec.structs.replace(token.record.attested or before, cluster=before.cluster),
             release=params.release,
+            transient_s=token.record.transient_s,
+            token=params.id if token.record.transient_s else "",
         )
         if held:
-            await self._note_leaving(held.record)
+            await self.note_leaving(held.record)
         await self._enter(node, held)
+        if not held and await desk.registry.audit_heads.get(name):  # a removed machine has written it in its last moment
+            await desk.registry.audit_heads.delete(name)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         await self.publish(node.name, params.keys.ssh)
-        return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
+        answer = {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
+        return answer | _transience(node)
 
     async def _valid_token(self, params: JoinParams) -> Held[TokenRecord]:
         token = await self.desk.registry.tokens.get(check_token_id(params.id))
@@ -231,9 +275,8 @@ class Machines:
         """Take one use of a token. Each lost race means that another machine has taken one, which bounds the attempts."""
         shelf = self.desk.registry.tokens
         for _ in range(token.record.uses_left):
-            rest = msgspec.structs.replace(
-                token.record, uses_left=token.record.uses_left - 1, joined=(*token.record.joined, params.node)
-            )
+            joined = () if token.record.transient_s else (*token.record.joined, params.node)
+            rest = msgspec.structs.replace(token.record, uses_left=token.record.uses_left - 1, joined=joined)
             try:
                 if rest.uses_left:
                     await shelf.replace(params.id, token, rest, ttl_s=rest.expires_at - self.desk.now())
@@ -245,13 +288,16 @@ class Machines:
                 return
         raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one: xos vo node invite")
 
-    async def _settle_tokens(self, name: str, *, is_compromised: bool) -> dict[str, Any]:
+    async def _settle_tokens(self, name: str, node: Node | None, *, is_compromised: bool) -> dict[str, Any]:
         """Revoke the open tokens that a compromised machine knows, and name those of any other; return the answer's field."""
         desk = self.desk
-        known = {key: one for key, one in (await token_makers.unexpired(desk)).items() if one.may_be_known_to(name)}
+        tokens, own = await token_makers.unexpired(desk), node.token if node else ""
         if not is_compromised:
-            used = sorted(key for key, one in known.items() if name in one.joined)
+            used = sorted(key for key, one in tokens.items() if name in one.joined or key == own)
             return {"open_tokens": used} if used else {}
+        former = await desk.registry.former_nodes.get(name)
+        transient = {own, *(period.token for period in (former.record.periods if former else ()))}
+        known = [key for key, one in tokens.items() if one.may_be_known_to(name) or key in transient]
         for key in known:
             await desk.registry.tokens.delete(key)
         return {"revoked_tokens": len(known)} if known else {}
@@ -263,10 +309,10 @@ class Machines:
             with contextlib.suppress(RevisionMismatch):
                 await shelf.replace(cluster, held, msgspec.structs.replace(held.record, token_expires_at=0))
 
-    async def _note_leaving(self, node: Node) -> None:
-        await self.desk.registry.former_nodes.change(
-            node.name, functools.partial(checkpoint_signers.after_leaving, node, self.desk.now())
-        )
+    async def note_leaving(self, node: Node) -> None:
+        """Keep the checkpoints of a membership that ends valid."""
+        after = functools.partial(checkpoint_signers.after_leaving, node, self.desk.now())
+        await self.desk.registry.former_nodes.change(node.name, after, checkpoint_signers.FormerNode.life_s)
 
     async def _note_compromised(self, name: str, joined_at: int = 0) -> None:
         void = checkpoint_signers.FormerNode(compromised_at=max(self.desk.now(), joined_at))
@@ -316,6 +362,7 @@ class Machines:
                 attested=node.attested,
                 owner_key=node.owner,
                 release=node.release,
+                transient_s=node.transient_s,
             )
 
         while (held := await registry.nodes.get(name)) != told:
@@ -437,8 +484,9 @@ class Machines:
             raise NotAllowed(f"{caller} may only leave by itself")
         held = await desk.registry.nodes.get(name)
         if held is None and params.compromised and await desk.registry.former_nodes.get(name):
+            tokens = await self._settle_tokens(name, None, is_compromised=True)
             await self._note_compromised(name)
-            return {"node": name, "core": False, "volumes": [], **await self._settle_tokens(name, is_compromised=True)}
+            return {"node": name, "core": False, "volumes": [], **tokens}
         if held is None:
             hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
             raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
@@ -446,23 +494,35 @@ class Machines:
         if core and not params.force:
             await self._check_spared(name)
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
-        tokens = await self._settle_tokens(name, is_compromised=params.compromised)
-        await (self._note_compromised(name, held.record.joined_at) if params.compromised else self._note_leaving(held.record))
-        while held is not None:
-            await desk.revoke(subject_key("node", name), held.record.issues, str(caller))
-            if forgotten.cluster and caller.kind != "node":
-                await self._end_cluster_token(forgotten.cluster)
-            try:
-                await desk.registry.nodes.delete(name, held)
-            except RevisionMismatch:
-                held = await desk.registry.nodes.get(name)
-                continue
-            break
-        await desk.registry.public_nodes.delete(name)
-        await desk.registry.audit_heads.delete(name)  # a machine that joins under the name again begins its own audit
-        volumes = await desk.registry.forget_file_servers(name)  # after the node itself: who is no node is not let write them anew
+        tokens = await self._settle_tokens(name, held.record, is_compromised=params.compromised)
+        await (self._note_compromised(name, held.record.joined_at) if params.compromised else self.note_leaving(held.record))
+        volumes = await self.expel(name, str(caller), ends_cluster_token=caller.kind != "node")
         await desk.publish_account()
         return {"node": name, "core": core, "volumes": volumes, **tokens} | ({"attested": forgotten.row()} if forgotten else {})
+
+    async def expel(self, name: str, who: str, *, joined_until: float = math.inf, ends_cluster_token: bool = False) -> list[str]:
+        """Revoke a node and delete its records; return the volumes that were kept there. The caller publishes the account.
+
+        Repeating an interrupted call completes it. A machine that has joined under the name after `joined_until` stays.
+        """
+        registry = self.desk.registry
+        while held := await registry.nodes.get(name):
+            if held.record.joined_at > joined_until:
+                return []
+            await self.desk.revoke(subject_key("node", name), held.record.issues, who)
+            if held.record.attested.cluster and ends_cluster_token:
+                await self._end_cluster_token(held.record.attested.cluster)
+            with contextlib.suppress(RevisionMismatch):
+                await registry.nodes.delete(name, held)
+                break
+        while shown := await registry.public_nodes.get(name):
+            if shown.record.joined_at > joined_until:
+                return []
+            with contextlib.suppress(RevisionMismatch):
+                await registry.public_nodes.delete(name, shown)
+                break
+        await registry.audit_heads.delete(name)  # a machine that joins under the name again begins its own audit
+        return await registry.forget_file_servers(name)  # after the node itself: who is no node is not let write them anew
 
     async def _headed(self, name: str) -> Held[sites.Site] | None:
         """Return the site of which a node is a head."""
@@ -498,7 +558,7 @@ class Machines:
             )
 
     async def node_list(self, caller: Caller, params: NodeListParams) -> dict[str, Any]:
-        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name.
+        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels, transient_s?}]}`, sorted by name.
 
         If personal nodes are named, `personal` lists those of them that are the caller's.
         """
@@ -550,7 +610,12 @@ def node_row(node: PublicNode) -> dict[str, Any]:
         "joined_at": node.joined_at,
         "ssh_host_key": node.ssh_host_key,
         **node.attested.row(),
+        **_transience(node),
     }
+
+
+def _transience(node: Node | PublicNode) -> dict[str, int]:
+    return {"transient_s": node.transient_s} if node.transient_s else {}
 
 
 def check_addresses(addresses: list[str]) -> tuple[str, ...]:

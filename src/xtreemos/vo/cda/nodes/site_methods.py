@@ -175,6 +175,8 @@ class SiteMethods:
             raise NoSuchMember(f"VO {self._desk.vo} has no node {name}", "see `xos vo resource list`")
         if node.core:
             raise UsageError(f"{name} is a core node, and cannot be a head of another site", "choose another machine")
+        if node.transient_s:
+            raise UsageError(f"{name} is a transient node, and cannot be a head", "choose another machine")
         if node.attested.site != site:
             raise UsageError(f"node {name} is not at site {site}", f"first: xos vo resource set {name} --site {site}")
         if not (state := await self._state(node, site)).agrees:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from xtreemos.errors import UsageError
 from xtreemos.foundation import releases
 from xtreemos.foundation.namelists import first_names
+from xtreemos.vo.cda.core import token_makers
 from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.errors import NotAllowed, ReleaseTooOld
 from xtreemos.vo.model import JobSettings, PublicNode
@@ -67,10 +68,22 @@ async def _check_no_required_factor(desk: CdaContext, oldest: str) -> None:
         raise NotAllowed(f"core nodes before release {feature.since} require no second factor", "first: xos vo require-totp off")
 
 
+async def _check_nothing_transient(desk: CdaContext, oldest: str) -> None:
+    """Raise NotAllowed if the VO has transient nodes or tokens for them, and would admit core nodes that take them for ordinary ones."""
+    feature = releases.Feature.TRANSIENT_NODES
+    if releases.is_assured(oldest, feature):
+        return
+    nodes, tokens = await desk.registry.public_nodes.all(), await token_makers.unexpired(desk)
+    if any(node.transient_s for node in nodes) or any(token.transient_s for token in tokens.values()):
+        why = f"core nodes before release {feature.since} would store replicas on transient nodes"
+        raise NotAllowed(why, "first revoke their tokens and remove them: see `xos vo token list` and `xos vo node list`")
+
+
 async def check_setting(desk: CdaContext, oldest: str, *, force: bool) -> None:
     """Raise UsageError or NotAllowed unless the VO can take this setting. Core nodes and heads enforce it, so `force` skips none of them."""
     await _check_no_caps(desk, oldest)
     await _check_no_required_factor(desk, oldest)
+    await _check_nothing_transient(desk, oldest)
     if not oldest:
         await _check_nothing_encrypted(desk)
         return

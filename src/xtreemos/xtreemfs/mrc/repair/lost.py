@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Container, Set
+from collections.abc import Callable, Container
 from typing import Final
 
 from xtreemos.errors import PermissionRefused
@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.protocol.repair import NAMED_MAX, Only, OnlyAt
 STEP: Final = 256
 
 
-def is_lost_with(osds: Set[str], layout: Layout, fleet: Fleet) -> bool:
+def is_lost_with(osds: set[str], layout: Layout, fleet: Fleet) -> bool:
     """Tell whether a file has a replica on these servers, and no other one whose servers are all up and in the VO. Pure."""
 
     def is_readable(osd: str) -> bool:
