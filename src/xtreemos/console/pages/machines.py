@@ -82,10 +82,10 @@ def machines_of(registered: Sequence[Mapping[str, Any]], answers: Sequence[Candi
     up = {one.node: one for one in answers}
     entries = [{"site": "", "owner": "", "labels": (), **entry} for entry in registered]  # earlier core nodes attest nothing
     entries.sort(key=lambda entry: (not entry["site"], entry["site"], entry["node"]))
-    return [_machine(entry, up.get(entry["node"])) for entry in entries]
+    return [_with_condition(entry, up.get(entry["node"])) for entry in entries]
 
 
-def _machine(entry: Mapping[str, Any], answer: Candidate | None) -> Machine:
+def _with_condition(entry: Mapping[str, Any], answer: Candidate | None) -> Machine:
     if answer is None and (silence_s := entry.get("transient_s")):
         return Machine(
             entry, None, Condition("waiting", "away", f"it is transient, and is removed after a silence of {span(silence_s)}")
