@@ -244,8 +244,8 @@ def test_every_duration_of_typer_takes_every_form(typer_commands, text, seconds)
         "join idle": slurm._idle_s,
         "backup time_limit": backup._seconds,
         "add duration": lambda text: since.term_s(text, 0),
-        "token life": lambda text: since.life_s(text, 0),
-        **dict.fromkeys(("token session", "defaults time", "defaults every"), values.duration_s),
+        **dict.fromkeys(("token life", "invite life"), lambda text: since.life_s(text, 0)),
+        **dict.fromkeys(("token session", "invite remove_after", "defaults time", "defaults every"), values.duration_s),
         **{
             f"{name} time": vo_commands._duration_s
             for name in ("lost-after", "keep", "checkpoint-every", "chain-lifetime", "half-life", "preempt")
@@ -258,7 +258,7 @@ def test_every_duration_of_typer_takes_every_form(typer_commands, text, seconds)
         if "TIME" in (one.metavar or "").split("|") and one.opts[0] not in ("--at", "--since", "--until")
     }
     assert found == readers.keys()
-    for name in ("add duration", "token life") * (text == "2-12"):  # people also write the end of these as a date
+    for name in ("add duration", "token life", "invite life") * (text == "2-12"):  # people also write the end of these as a date
         with pytest.raises(UsageError, match="could mean a date"):
             readers.pop(name)(text)
     assert {read(text) for read in readers.values()} == {seconds}

@@ -23,6 +23,7 @@ def kinds(lab):
 
 
 @pytest.mark.story
+@pytest.mark.timeout(480)
 def test_a_transient_node_vanishes_without_a_loss_or_an_alarm_and_is_removed(lab):
     token = json.loads(lab.out("xos vo node invite --transient --remove-after 30s --json"))["token"]
     join = {"script": "xos join --yes --no-trial -", "node": "n2", "user": None, "stdin": token.encode(), "timeout_s": 180}

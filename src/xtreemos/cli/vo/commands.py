@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from argparse import ArgumentTypeError
 from typing import Annotated, Any
 
@@ -609,14 +610,20 @@ def resource_invite(
 
 
 def _transient_terms(remove_after: str | None, life: str | None, count: int | None) -> dict[str, int]:
+    from xtreemos.aem.agent.commands.since import life_s
     from xtreemos.aem.options import duration_s
     from xtreemos.vo.model import TRANSIENT_COUNT_MAX
 
     try:
-        silence_s, life_s = duration_s("10m" if remove_after is None else remove_after), duration_s("90d" if life is None else life)
+        return {
+            "transient_s": int(duration_s("10m" if remove_after is None else remove_after)),
+            "life_s": int(life_s("90d" if life is None else life, time.time())),
+            "count": TRANSIENT_COUNT_MAX if count is None else count,
+        }
+    except UsageError as error:
+        context.fail(error)
     except ArgumentTypeError as error:
         context.fail(UsageError(str(error), ""))
-    return {"transient_s": int(silence_s), "life_s": int(life_s), "count": TRANSIENT_COUNT_MAX if count is None else count}
 
 
 def join_lines(token: str, count: int, *, core: bool = False) -> str:
