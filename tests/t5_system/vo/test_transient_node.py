@@ -46,7 +46,7 @@ def test_a_transient_node_vanishes_without_a_loss_or_an_alarm_and_is_removed(lab
     assert lab.home("n1", "result").read_text() == "42\n"
 
     until(lambda: kinds(lab) == [["n1", "core"]], "n2 is removed", 180)
-    until(lambda: lab.row(job)["state"] == "lost", "its job is given up")
+    assert b"node n2 was taken out of the VO" in lab.sh(f"xos wait {job}").stderr
 
     def status():
         done = lab.sh("xos status", node="n2", user=None)

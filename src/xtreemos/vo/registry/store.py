@@ -341,8 +341,14 @@ class Registry:
 
         return await self._topic_links.change("vo", counted)
 
-    async def forget_file_servers(self, node: str) -> list[str]:
-        """Have nobody ask the file servers of a node that is gone; return the names of the volumes that are out of reach by that, sorted.
+    async def forget_object_server(self, node: str) -> None:
+        """Have nobody ask the object server of a node that is gone."""
+        await self._pub.delete(f"osd.{node}")
+        if await self._pub.get(f"heartbeats.{node}") is not None:
+            await self._pub.delete(f"heartbeats.{node}")
+
+    async def forget_metadata_server(self, node: str) -> list[str]:
+        """Have nobody ask the metadata server of a node that is gone; return the names of the volumes that are out of reach by that, sorted.
 
         The volumes' own records stay: their names are not given away, and they are found again if the machine comes back. None are out of reach if
         another core node has its names, or is about to take them over.
@@ -350,13 +356,9 @@ class Registry:
         served = await self._pub.get(f"mrc.{node}") or await self._pub.get(f"sitemrc.{node}")
         place = msgspec.json.decode(served.value, type=ServerPlace) if served is not None else ServerPlace(node=node)
         is_kept = place.node != node or bool(place.standbys)
-        if not is_kept:
-            await self._pub.delete(f"mrc.{node}")
-        await self._pub.delete(f"osd.{node}")
-        if await self._pub.get(f"heartbeats.{node}") is not None:
-            await self._pub.delete(f"heartbeats.{node}")
         if is_kept:
             return []
+        await self._pub.delete(f"mrc.{node}")
         places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]
         return sorted(place.name for place in places if place.mrc == node and not place.removed)
 

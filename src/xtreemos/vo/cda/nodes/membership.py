@@ -496,19 +496,20 @@ class Machines:
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
         tokens = await self._settle_tokens(name, held.record, is_compromised=params.compromised)
         await (self._note_compromised(name, held.record.joined_at) if params.compromised else self.note_leaving(held.record))
-        volumes = await self.expel(name, str(caller), ends_cluster_token=caller.kind != "node")
+        await self.expel(name, str(caller), ends_cluster_token=caller.kind != "node")
+        volumes = await desk.registry.forget_metadata_server(name)
         await desk.publish_account()
         return {"node": name, "core": core, "volumes": volumes, **tokens} | ({"attested": forgotten.row()} if forgotten else {})
 
-    async def expel(self, name: str, who: str, *, joined_until: float = math.inf, ends_cluster_token: bool = False) -> list[str]:
-        """Revoke a node and delete its records; return the volumes that were kept there. The caller publishes the account.
+    async def expel(self, name: str, who: str, *, joined_until: float = math.inf, ends_cluster_token: bool = False) -> None:
+        """Revoke a node and delete its records. The caller publishes the account.
 
         Repeating an interrupted call completes it. A machine that has joined under the name after `joined_until` stays.
         """
         registry = self.desk.registry
         while held := await registry.nodes.get(name):
             if held.record.joined_at > joined_until:
-                return []
+                return
             await self.desk.revoke(subject_key("node", name), held.record.issues, who)
             if held.record.attested.cluster and ends_cluster_token:
                 await self._end_cluster_token(held.record.attested.cluster)
@@ -517,12 +518,12 @@ class Machines:
                 break
         while shown := await registry.public_nodes.get(name):
             if shown.record.joined_at > joined_until:
-                return []
+                return
             with contextlib.suppress(RevisionMismatch):
                 await registry.public_nodes.delete(name, shown)
                 break
         await registry.audit_heads.delete(name)  # a machine that joins under the name again begins its own audit
-        return await registry.forget_file_servers(name)  # after the node itself: who is no node is not let write them anew
+        await registry.forget_object_server(name)  # after the node itself: who is no node is not let write them anew
 
     async def _headed(self, name: str) -> Held[sites.Site] | None:
         """Return the site of which a node is a head."""
