@@ -61,6 +61,10 @@ def test_a_session_leaves_no_background_process_beyond_a_cap_and_says_so(grid, s
         assert second.returncode
         assert b"background processes were ended: the cap of bob is 1 job" in second.stderr
         assert grid.out(ssh("ps -C sleep -o args="), user="bob") == "sleep 1001\n"
+        beside = grid.sh(
+            f"coproc {{ {ssh('echo up; read end')}; }}; read up <&${{COPROC[0]}}; {ssh('true')} </dev/null", user="bob"
+        )
+        assert (beside.returncode != 0, b"have reached a cap" in beside.stderr) == (True, True)
     finally:
         grid.sh(f"xos kill {first}", user="bob")
         grid.out("xos vo cap bob --jobs none")

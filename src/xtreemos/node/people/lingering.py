@@ -4,8 +4,8 @@ Such a *lingering* session remains the foreground job that it was, with its limi
 joins its PID namespace, and gets its ports through `mirrors`. The job ends with its login, or when the agent stays away too long.
 Of several lingering sessions that were open at the same time, a new session joins only the oldest.
 
-A session does not wait for a cap, or its user could not log in to end anything. It is refused when it would begin to linger beside
-so many of the user's lingering sessions on this node that they exceed a cap.
+A session does not wait for a cap. It is refused if the user's sessions on this node would exceed one, unless no other is connected:
+its user must be able to log in to end something. Such a session is ended when it would begin to linger beyond the cap.
 
 An interactive login (`seats`) is no job. Its processes keep the connection's network, and have the same mirrors and the same end.
 """
@@ -26,7 +26,7 @@ from xtreemos.errors import TryLater
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.node.component import Component
-from xtreemos.node.jobs.auxiliary_jobs import as_transfer
+from xtreemos.node.jobs.auxiliary_jobs import as_transfer, is_sealed
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.orphans import ORPHAN_S
@@ -44,19 +44,21 @@ ONLY_GUESTS: Final = "later-sessions"
 
 
 _BEYOND_CAP: Final = "the session's background processes were ended"
+_REMEDY: Final = "end another session with `xos kill`, or use `xos sub`"
 
 
 def check_not_refused(job: RunningAttempt) -> None:
     """Raise OwnerRefuses if a cap has ended a session. Its program may have exited with 0, which ssh must not report."""
     if job.why and job.why.startswith(_BEYOND_CAP):
-        raise OwnerRefuses(job.why, "end another session with `xos kill`, or use `xos sub`")
+        raise OwnerRefuses(job.why, _REMEDY)
 
 
-def _counted(job: RunningAttempt) -> Resources:
-    return caps.of_parts(Resources(job.use.cpus or 0.0, gpus=job.gpus), 1)
+def _counted(job: RunningAttempt | JobSpec) -> Resources:
+    cpus, gpus = (job.cpus, job.gpu_count) if isinstance(job, JobSpec) else (job.use.cpus, job.gpus)
+    return caps.of_parts(Resources(cpus or 0.0, gpus=gpus), 1)
 
 
-def why_beyond_cap(own: Sequence[caps.Cap], job: RunningAttempt, kept: Sequence[RunningAttempt]) -> str:
+def why_beyond_cap(own: Sequence[caps.Cap], job: RunningAttempt | JobSpec, kept: Sequence[RunningAttempt]) -> str:
     """Return the cap that a session would exceed beside the `kept` ones of its user; "" if there is none. Pure."""
     used = sum((_counted(one) for one in kept if (one.vo, one.user) == (job.vo, job.user)), Resources())
     return next(filter(None, (caps.reached(cap, used, _counted(job)) for cap in own)), "")
@@ -127,6 +129,15 @@ class Lingering(JobHook, Component):
         """Return the lingering sessions, the oldest first."""
         found = [(one, job) for one, job in self._sessions() if job.left != ONLY_GUESTS and (job.left or one.is_closed)]
         return sorted(found, key=lambda row: row[1].started_at)
+
+    def admit_start(self, spec: JobSpec) -> None:
+        if spec.job not in self._starting or is_sealed(spec) or not (own := self._caps_of(spec.vo, spec.user)):
+            return
+        member = spec.vo, spec.user
+        rows = [(one, job) for one, job in self._sessions() if (job.vo, job.user) == member and not (job.is_transfer or job.why)]
+        is_connected = any(not (job.left or one.is_closed) for one, job in rows)
+        if is_connected and (why := why_beyond_cap(own, spec, [job for _one, job in rows if job.left != ONLY_GUESTS])):
+            raise OwnerRefuses(f"your ssh sessions on node {self._jobs.node} have reached a cap: {why}", _REMEDY)
 
     async def enforce_caps(self) -> None:
         """End the sessions that have just begun to linger beyond a cap. Their `why` says so."""

@@ -1,6 +1,7 @@
 """Which ports of lingering ssh sessions are mirrored, and when such a session is abandoned."""
 
 import asyncio
+import os
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
@@ -10,6 +11,7 @@ from kits.admission import job as spec_of
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.aem.scheduling.caps import Cap
 from xtreemos.errors import TryLater
+from xtreemos.names import job_id
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running_attempt import AwayBounds, RunningAttempt
 from xtreemos.node.people import lingering
@@ -92,3 +94,30 @@ def test_a_user_with_many_lingering_logins_gets_only_terminals_and_sftp():
     keeper.seat(spec_of(["make"], user="eve"), 99, 8)
     keeper.seat(spec_of(["bash"], tty=Winsize(24, 80)), 99, 7)
     keeper.seat(spec_of([SFTP_SERVER]), 99, 7)
+
+
+@pytest.mark.parametrize("cap", [Cap("alice", jobs=2), Cap("alice", cores=2)])
+def test_a_session_beyond_a_cap_is_refused_unless_no_other_is_connected(cap):
+    jobs = MagicMock(live={})
+    keeper = lingering.Lingering(jobs, lambda _vo, user: [cap] * (user == "alice"))
+    keeper._mirror = keeper.doors._note = lambda *_args: None
+    for space, user in enumerate(("alice", "bob")):
+        keeper.doors.connections[space] = SimpleNamespace(vo="demo", user=user, space=space, jobs={}, is_closed=False)
+
+    def session(user="alice"):
+        spec = spec_of(["make"], user=user, job=job_id(os.urandom(8)))
+        with keeper.starting(spec, int(user == "bob")):
+            keeper.admit_start(spec)
+            job = RunningAttempt(spec.job, 1, user, "demo", "own", "sh", leased=False, detached=False, tty=False, started_at=0)
+            return jobs.live.setdefault(job.key, job)
+
+    own = [session(), session("bob"), session()][::2]
+    with pytest.raises(OwnerRefuses, match="the cap of alice is 2"):
+        session()
+    keeper.admit_start(spec_of(["make"]))  # no ssh session: the manager counts it
+    for job in own:
+        job.changes("running", {"left": ["sleep"]})
+    keeper._joined = lambda *_args: ()
+    session()
+    with pytest.raises(OwnerRefuses):
+        session()
