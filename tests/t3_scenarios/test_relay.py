@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from xtreemos.errors import XosError
+from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import meeting
 from xtreemos.fabric.caller import Caller
 from xtreemos.node.address.relay import EACH_MAX, Allowance, Relay
@@ -97,6 +97,19 @@ def test_one_caller_does_not_take_all_connections_of_a_node():
             with pytest.raises(XosError, match="too many"):
                 await call(relay, ALICE, "relay.open", node="n3", door="rpc")
             assert await call(relay, Caller("user", vo="demo", name="bob"), "relay.open", node="n3", door="rpc")
+
+    asyncio.run(scene())
+
+
+@pytest.mark.guard
+def test_a_few_callers_together_leave_connections_for_another():
+    async def scene():
+        async with with_line() as (relay, _events, _line):
+            for name in "abcd":
+                with contextlib.suppress(TryLater):
+                    while True:
+                        await call(relay, Caller("user", vo="demo", name=name), "relay.open", node="n3", door="rpc")
+            assert await call(relay, ALICE, "relay.open", node="n3", door="rpc")
 
     asyncio.run(scene())
 

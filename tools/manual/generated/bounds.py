@@ -108,6 +108,7 @@ _FILES = {
         "{xtreemfs.client.operations.files.OPEN_FILES_MAX}; {xtreemfs.lease.locks.ROWS_PER_CLIENT_MAX}. "
         "A member gets up to nine tenths of what the other members leave, and then ENFILE or ENOLCK."
     ),
+    "open directories on a node": "{xtreemfs.client.operations.folders.OPEN_DIRS_MAX}, shared in the same way",
     "different files that are being executed on a node": "{xtreemfs.client.operations.open_shares.EXECUTED_MAX}, shared in the same way",
     "written data that a node has not sent yet": (
         "{xtreemfs.client.data.limits.DIRTY_BYTES_MAX}, and about twice as much in an outage. Then writers wait."

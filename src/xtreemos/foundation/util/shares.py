@@ -10,8 +10,9 @@ Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory 
 from __future__ import annotations
 
 import contextlib
-from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+import itertools
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
 Member = TypeVar("Member", bound=Hashable)
@@ -28,6 +29,12 @@ def may_take(own: int, free: int, ratio: float = RATIO) -> bool:
 def share_of(left: int) -> int:
     """Return how much a member may hold in all, by the rule of `may_take`, if the other members leave `left`."""
     return max(0, left) * RATIO // (RATIO + 1)
+
+
+def in_turns(items: Iterable[Item], member_of: Callable[[Item], Hashable]) -> list[Item]:
+    """Return each member's first item, then each member's second one, and so on."""
+    counts = defaultdict[Hashable, Iterator[int]](itertools.count)
+    return sorted(items, key=lambda item: next(counts[member_of(item)]))
 
 
 class Shares(Generic[Member]):

@@ -20,6 +20,7 @@ from xtreemos.fabric.meeting import JOINED, MEET_S, TICKET_BYTES, read_ticket
 from xtreemos.fabric.rpc import Handler, NoConnection, ServerCall
 from xtreemos.fabric.rpcsockets import bear_stalls, keep_alive
 from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.names import serves
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.service import NotForYou, guarded
@@ -109,7 +110,8 @@ class Relay(Component):
             raise UsageError("a node has the doors rpc and ssh, and for other nodes osd")
         if line is None:
             raise NoConnection(f"node {node[:64]} has no line to this relay")
-        if len(line.callers) >= CONNECTIONS_MAX or line.callers.count(who) >= EACH_MAX:
+        own = line.callers.count(who)
+        if own >= EACH_MAX or not may_take(own, CONNECTIONS_MAX - len(line.callers)):
             raise TryLater(f"this relay carries too many connections to node {node}", "end some")
         tickets = [secrets.token_bytes(TICKET_BYTES) for _end in range(2)]
         ends = [self._tickets.setdefault(ticket, asyncio.get_running_loop().create_future()) for ticket in tickets]

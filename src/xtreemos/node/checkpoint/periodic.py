@@ -24,6 +24,7 @@ from xtreemos.aem.status import NOT_DUE, UNSAVED, JobStatus
 from xtreemos.errors import XosError
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.foundation.util.async_tasks import Tasks, until_one_ends
+from xtreemos.foundation.util.shares import in_turns
 from xtreemos.node.checkpoint.image import last_checkpoint
 from xtreemos.node.checkpoint.image.dump_restore import Checkpointer
 from xtreemos.node.checkpoint.operations import Checkpoints, Stop
@@ -142,7 +143,7 @@ class PeriodicCheckpoints(JobHook):
             self._jobs.say(running, CHILD_NOTICE)
 
     def look(self) -> None:
-        """Begin the checkpoints that are due, the most overdue first. The last one before a time limit waits for no other."""
+        """Begin the checkpoints that are due, of each member in turn. The last one before a time limit waits for no other."""
         now_s = time.monotonic()
         wanted = {key: one for key, one in self._jobs.live.items() if one.keep_s is not None and one.state in ("running", "stopped")}
         wanted = {key: one for key, one in wanted.items() if not (one.is_frozen or one.waits_for or one.exit)}
@@ -150,7 +151,8 @@ class PeriodicCheckpoints(JobHook):
             self._beside.start(self._checkpoints.begin_capture(wanted[key]), f"capture for {key}")
         self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one), added_s=one.added_s) for key, one in wanted.items()}
         self._report_gaps()
-        for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
+        most_overdue = sorted(self._kept.items(), key=lambda row: (not row[1].is_saving, row[1].schedule.due_s))
+        for key, kept in in_turns(most_overdue, lambda row: (wanted[row[0]].vo, wanted[row[0]].user)):
             if more_s := wanted[key].added_s - kept.added_s:
                 kept.added_s += more_s
                 kept.schedule.extend(more_s)

@@ -13,6 +13,7 @@ from typing import Final
 
 from xtreemos.aem.folders import is_in
 from xtreemos.foundation.linux.mountinfo import mount_list, mount_rows
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.folders.model import Folder
 from xtreemos.node.folders.store import mount_of
 
@@ -65,20 +66,21 @@ class Probes:
     def __init__(self, probe: Callable[[Folder, str], str] = trouble_of, answer_s: float = ANSWER_S) -> None:
         self._probe = probe
         self._answer_s = answer_s
-        self._waiting: dict[tuple[str, str], tuple[asyncio.Future[str], float]] = {}
-        """By source and working directory: the answer, and when it is due."""
+        self._waiting: dict[tuple[str, str], tuple[asyncio.Future[str], float, int]] = {}
+        """By source and working directory: the answer, when it is due, and the uid of the first asker."""
 
-    async def trouble(self, folder: Folder, cwd: str) -> str:
+    async def trouble(self, folder: Folder, cwd: str, uid: int = 0) -> str:
         """Return `trouble_of`, or SILENT."""
         key = folder.source, cwd if is_in(cwd, folder.places) else ""
         self._waiting = {one: row for one, row in self._waiting.items() if not row[0].done()}
         if key not in self._waiting:
-            if key[1] and sum(source == folder.source for source, _cwd in self._waiting) >= WAITING_MAX:
+            askers = [row[2] for (source, _cwd), row in self._waiting.items() if source == folder.source]
+            if key[1] and not may_take(askers.count(uid), WAITING_MAX - len(askers)):
                 return SILENT
             result = Future[str]()
             # Python would wait at its exit for a thread of a pool.
             threading.Thread(target=lambda: result.set_result(self._probe(folder, key[1])), name="folder", daemon=True).start()
-            self._waiting[key] = asyncio.wrap_future(result), time.monotonic() + self._answer_s
-        answer, due_s = self._waiting[key]
+            self._waiting[key] = asyncio.wrap_future(result), time.monotonic() + self._answer_s, uid
+        answer, due_s, _uid = self._waiting[key]
         await asyncio.wait([answer], timeout=max(0.0, due_s - time.monotonic()))
         return answer.result() if answer.done() else SILENT

@@ -107,7 +107,7 @@ class OwnerFolders(Component, JobHook):
         spec, origin = start.spec, start.origin
         is_restored = origin is not None and bool(spec.resume or start.running.attempt > 1)
         cwd = os.fsdecode(bytes_of(spec.cwd or ""))
-        troubles = await asyncio.gather(*(self._probes.trouble(one.folder, cwd) for one in chosen))
+        troubles = await asyncio.gather(*(self._probes.trouble(one.folder, cwd, start.uid) for one in chosen))
         answering = []
         for one, trouble in zip(chosen, troubles, strict=True):
             said = f"node {self._node.config.name} cannot show {one.folder.path}: {trouble}"

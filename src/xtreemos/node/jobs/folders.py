@@ -23,6 +23,7 @@ from pathlib import Path
 
 from xtreemos.foundation.jobd.spool import ASSURED_BYTES, SPOOL_NAMES, bound_bytes, free_bytes_of
 from xtreemos.foundation.util.async_tasks import Tasks, wait_and_clear
+from xtreemos.foundation.util.shares import in_turns
 from xtreemos.xtreemfs.model import free_beside_servers
 
 log = logging.getLogger(__name__)
@@ -63,14 +64,23 @@ class Folder:
 
 
 def superfluous(
-    folders: Iterable[Folder], now_at: float, *, keep_s: float = KEEP_S, keep_max: int = KEEP_MAX, disk_bytes: float = math.inf
+    folders: Iterable[Folder],
+    now_at: float,
+    *,
+    keep_s: float = KEEP_S,
+    keep_max: int = KEEP_MAX,
+    disk_bytes: float = math.inf,
+    owners: Callable[[], Mapping[str, Hashable]] = dict,
 ) -> list[str]:
-    """Return the keys of folders that nobody needs any more."""
+    """Return the keys of folders that nobody needs any more. Members fill the bounds in turn; for `owners` see `beyond_bound`."""
     newest = sorted(folders, key=lambda one: -one.at)
     spooled = [one for one in newest if one.spooled]
     gone = [one.key for one in newest if not one.spooled and now_at - one.at > STRAY_S]
     unsaved_max = max(keep_max, min(UNSAVED_MAX, disk_bytes / DISK_PART / FOLDER_BYTES))
     old_bytes, old_bytes_max = 0, min(OLD_BYTES_MAX, disk_bytes / DISK_PART)
+    if len(spooled) > keep_max or sum(one.size_bytes for one in spooled) > old_bytes_max:
+        owner_of = owners()
+        spooled = in_turns(spooled, lambda one: owner_of.get(one.key))
     for place, one in enumerate(spooled):
         needs_bytes = one.size_bytes if now_at - one.at > SURE_S else 0
         if (
@@ -197,7 +207,7 @@ class Sweeper:
         """Return the keys of the folders that are too old, too many or too large. Blocks: for a thread."""
         now_at = time.time()
         disk_bytes = shutil.disk_usage(self._jobs).total or math.inf  # some file systems state no size
-        old = set(superfluous(folders, now_at, disk_bytes=disk_bytes))
+        old = set(superfluous(folders, now_at, disk_bytes=disk_bytes, owners=self._owners))
         free_bytes = free_bytes_of(self._jobs) + sum(one.size_bytes for one in folders if one.key in old)
         recent = [one for one in folders if one.key not in old]
         return old.union(beyond_bound(recent, now_at, free_bytes, self._owners, servers_bytes(self._jobs)))

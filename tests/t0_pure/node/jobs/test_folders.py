@@ -53,3 +53,13 @@ def test_a_full_disk_costs_no_small_output_and_none_that_is_being_saved():
 def test_the_only_copy_of_large_output_stays_until_the_disk_is_nearly_full():
     ended = [Folder("unsaved.1", 0.0, spooled=True, size_bytes=5 << 30, is_unsaved=True)]
     assert [beyond_bound(ended, 100.0, free_bytes, dict) for free_bytes in (1 << 30, 1 << 29)] == [[], ["unsaved.1"]]
+
+
+def test_many_or_large_jobs_of_one_member_displace_no_output_of_another():
+    def owners():
+        return {one.key: one.key.partition(".")[0] for one in folders}
+
+    folders = [Folder(f"alice.{age}", -float(age), spooled=True) for age in range(10)] + [Folder("bob.1", -99.0, spooled=True)]
+    assert superfluous(folders, 0.0, keep_max=9, owners=owners) == ["alice.8", "alice.9"]
+    folders = [Folder(one.key, one.at, spooled=True, size_bytes=100 << 20) for one in folders]
+    assert superfluous(folders, KEEP_S / 2, owners=owners) == ["alice.9"]

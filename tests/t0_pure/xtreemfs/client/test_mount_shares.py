@@ -1,14 +1,16 @@
 """Each member's share of a mount's open files, executed files and locks."""
 
+import itertools
 import os
 import sys
+from unittest.mock import Mock
 
 import pytest
 
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.client.cache.inodes import Opened
 from xtreemos.xtreemfs.client.ledger import Ledger
-from xtreemos.xtreemfs.client.operations import open_shares
+from xtreemos.xtreemfs.client.operations import folders, open_shares
 from xtreemos.xtreemfs.client.session import locks
 from xtreemos.xtreemfs.fuse.constants import FMODE_EXEC
 from xtreemos.xtreemfs.fuse.errors import FuseError
@@ -75,3 +77,15 @@ def test_an_open_takes_no_more_steps_when_its_file_is_open_many_times():
         sys.settrace(before)
     assert 0 < steps[-1] == steps[1]
     assert opened.openers == ((False, ALICE),)
+
+
+def test_open_directories(monkeypatch):
+    monkeypatch.setattr(folders, "OPEN_DIRS_MAX", 10)
+    opened = folders.Folders(Mock(next_handle=itertools.count(1).__next__))
+    handles = [opened.opendir(Mock(uid=ALICE)).fh for _ in range(9)]
+    opened.releasedir(Mock(uid=0, fh=99))  # a former process has opened it
+    with pytest.raises(FuseError, match="ENFILE"):
+        opened.opendir(Mock(uid=ALICE))
+    for fh in (opened.opendir(Mock(uid=BOB)).fh, handles[0]):
+        opened.releasedir(Mock(uid=0, fh=fh))
+    assert opened.opendir(Mock(uid=ALICE)).fh == 11

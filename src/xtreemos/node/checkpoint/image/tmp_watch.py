@@ -22,6 +22,7 @@ from typing import Final
 
 from xtreemos.aem.jobspec import parents_in
 from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.shares import may_take
 from xtreemos.node.checkpoint.image.tmp_archive import PLACES
 from xtreemos.node.checkpoint.image.tmp_selection import Usage
 from xtreemos.node.jobs.local import LocalJobs
@@ -122,7 +123,7 @@ class TmpWatches:
     def __init__(self, jobs: LocalJobs) -> None:
         self._jobs = jobs
         self._watches: dict[str, Watch] = {}
-        self._opening = 0
+        self._opening: list[str] = []  # attempts
         self._beside = Tasks()
 
     def of(self, running: RunningAttempt) -> Watch:
@@ -159,18 +160,23 @@ class TmpWatches:
         else:
             asyncio.get_running_loop().call_later(BEGIN_AFTER_S, self._begin_when_started, running, blind_from_at)
 
+    def _has_room(self, running: RunningAttempt) -> bool:
+        keys = [*self._opening, *(key for key, one in self._watches.items() if one.fd is not None)]
+        own = sum((one.vo, one.user) == (running.vo, running.user) for one in filter(None, map(self._jobs.live.get, keys)))
+        return may_take(own, WATCHES_MAX - len(keys))
+
     async def _begin(self, running: RunningAttempt, blind_from_at: float) -> None:
-        if self._opening + sum(one.fd is not None for one in self._watches.values()) >= WATCHES_MAX:
+        if not self._has_room(running):
             return
         disk = scratch.disk_of(self._jobs.paths, self._jobs.accounts.uid_for(running.user, running.vo))
-        self._opening += 1
+        self._opening.append(running.key)
         try:
             fd = await thread_pools.locally(self._open, running, disk)
         except OSError as error:  # it has ended, or the kernel is older than 5.1
             log.debug("the /tmp of %s is not watched: %s", running.key, error)
             return
         finally:
-            self._opening -= 1
+            self._opening.remove(running.key)
         if fd is not None and self._jobs.live.get(running.key) is running and self.of(running).fd is None:
             self.of(running).begin(fd, blind_from_at)
         elif fd is not None:

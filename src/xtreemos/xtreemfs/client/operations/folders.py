@@ -8,6 +8,7 @@ import stat
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.names import AHEAD_COUNT, LISTING_MAX, ListedNames
 from xtreemos.xtreemfs.client.operations.handles import Handler, Handles
@@ -20,6 +21,7 @@ from xtreemos.xtreemfs.fuse.replies import NO_ENTRY, Listing
 from xtreemos.xtreemfs.model import VO_ROOT_INO, Level, make_ino
 from xtreemos.xtreemfs.protocol import messages as p
 
+OPEN_DIRS_MAX = 20_000  # of one mount; each may hold a page of names
 PAGE_ENTRIES = 1000  # per request to the MRC
 COOKIE_SHIFT = 2  # cookies of the kernel: 1 behind ".", 2 behind "..", then the MRC's + 2
 
@@ -70,6 +72,8 @@ class Folders:
     def __init__(self, handles: Handles) -> None:
         self.client, self.handles = handles.client, handles
         self.dirs: dict[int, DirHandle] = {}
+        self._shares = Shares[int](OPEN_DIRS_MAX)
+        self._openers: dict[int, int] = {}  # handle -> uid; without the handles of a former process
         self.sweeps = Sweeps(handles)
         self.prefetch = Prefetch(self.client, self._list_page)
 
@@ -84,15 +88,19 @@ class Folders:
         }
 
     def opendir(self, q: m.Open) -> m.Opened:  # rights were checked by the kernel, and are by the MRC
-        fh = self.handles.next_handle()
-        self.dirs[fh] = DirHandle()
+        if not self._shares.has_room(q.uid):
+            raise FuseError(errno.ENFILE)
         ino = self.client.ino_of(q.nodeid)
-        if ino != VO_ROOT_INO:
-            self.dirs[fh].losses = self.client.session_of(ino).outbox.losses.known(ino)
+        losses = 0 if ino == VO_ROOT_INO else self.client.session_of(ino).outbox.losses.known(ino)
+        fh = self.handles.next_handle()
+        self.dirs[fh], self._openers[fh] = DirHandle(losses=losses), q.uid
+        self._shares.add(q.uid)
         return m.Opened(fh)
 
     def releasedir(self, q: m.Release) -> None:
         self.dirs.pop(q.fh, None)
+        if q.fh in self._openers:
+            self._shares.remove(self._openers.pop(q.fh))
 
     def fsyncdir(self, q: m.Fsync) -> Awaitable[None] | None:
         """What the MRC has answered is durable; what was made asynchronously is told first."""
