@@ -165,6 +165,7 @@ class Features:
         self._build_addresses()
         self._build_files()
         self._build_job_features()
+        self.protection = self._protection()
         self._build_logins()
         self.admin = Admin(node, self, open_vo)
         self.health: Health = Health(node, self.core, self.admin.local_status)
@@ -218,7 +219,7 @@ class Features:
             self.metering.readings,
             self.metering,
             Processes(jobs),
-            self._protection(),
+            self.protection,
             Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
@@ -534,7 +535,7 @@ class Features:
         )
         self.logins = Logins(node, by_ssh, seats)
         self.consoles = Consoles(
-            node, seats, jobs.accounts.uid_for, jobs.guests.gids, lambda: jobs.cgroups if jobs.nests_groups else None
+            node, seats, jobs.accounts.uid_for, jobs.guests.gids, lambda: self.protection.hosting if jobs.nests_groups else None
         )
         self.mapped.use_enders(self.consoles.end_all_of, self.ssh.end_all_of, self.trees.end_agent_of)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)

@@ -222,7 +222,7 @@ def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared,
     assert len(pids) >= 2, "the search finds the worker and the agent"
     for pid in pids:
         assert as_owner(shared, f"stat -c %U /proc/{pid}").startswith("bob")
-        assert "/vo=demo/user=bob/for=carriers\n" in as_owner(shared, f"grep ^0:: /proc/{pid}/cgroup")
+        assert "/vo=demo/user=bob/for=console-bob.demo\n" in as_owner(shared, f"grep ^0:: /proc/{pid}/cgroup")
         assert not re.search(r"[=:]/(home|xos)/", as_owner(shared, f"cat /proc/{pid}/environ"))
     job = bob.post("/run", command="env | tee shared-console.txt").headers["Location"].rpartition("/")[2]
     variables = shared.out(f"xos wait {job}; xos logs {job}", user="bob")

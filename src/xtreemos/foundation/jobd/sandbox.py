@@ -293,7 +293,7 @@ def spare_of(spec: SandboxSpec) -> SandboxSpec:
     return SandboxSpec(
         uid=spec.uid, gid=spec.gid, groups=spec.groups, hostname=spec.hostname, home=spec.home, init_path=spec.init_path, system=spec.system, root=spec.root,
         work=spec.work, userdb_dir=spec.userdb_dir, hidden=spec.hidden, tmp_bytes=spec.tmp_bytes, argv=("",), env=(), cwd="/", fifo_dir="/", cgroup_path="", is_spare=True,
-        containers=spec.containers, locks_memory=spec.locks_memory,
+        containers=spec.containers, locks_memory=spec.locks_memory, oom_score=spec.oom_score,
     )  # fmt: skip
 
 

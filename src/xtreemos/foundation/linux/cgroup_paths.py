@@ -16,7 +16,7 @@ ACCOUNTS_GLOB: Final = "vo=*/user=*"
 """Matches the groups of all users, below the group of a node."""
 
 CARRIERS: Final = "for=carriers"
-"""In place of JOB: the native carriers of a user's parts, and the user's console workers. It is no job's group, so it is never frozen or checkpointed."""
+"""In place of JOB: the native carriers of a user's parts. It is no job's group, so it is never frozen or checkpointed."""
 
 _NAME: Final = r"[a-z0-9_][a-z0-9._-]*"
 _PATH: Final = re.compile(rf"/xtreemos-([^/\n]+)(?:/vo=({_NAME})/user=({_NAME}))?/({_NAME})")
@@ -50,6 +50,11 @@ def vo_of_group(name: str) -> str | None:
 def account_path(tag: str, account: Account) -> str:
     """Return the path of the group that contains all jobs of a user."""
     return f"{node_path(tag)}/vo={account.vo}/user={account.user}"
+
+
+def console_group(account: Account) -> str:
+    """Return the name, in place of JOB, of the group of a user's console workers. Like a job's, it is unique on the node."""
+    return f"for=console-{account.user}.{account.vo}"
 
 
 def cgroup_path(tag: str, job: str, account: Account | None = None) -> str:

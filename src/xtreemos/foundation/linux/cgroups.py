@@ -20,7 +20,6 @@ from pathlib import Path
 from xtreemos.errors import XosError
 from xtreemos.foundation.linux.cgroup_paths import (
     ACCOUNTS_GLOB,
-    CARRIERS,
     Account,
     account_path,
     cgroup_path,
@@ -275,12 +274,15 @@ class Cgroups:
 
     def holding(self, account: Account) -> Holding:
         """Return what all jobs of a user hold; zeros where the group or a controller is missing."""
-        group = self._existing(account_path(self.tag, account))
+        return self.holding_of(self._existing(account_path(self.tag, account)))
+
+    def holding_of(self, group: Group) -> Holding:
+        """Return what one group holds; zeros where the group or a controller is missing."""
         memory, pids = group.folder("memory"), group.folder("pids")
         stat = _table_unless_gone(f"{memory}/memory.stat") if memory else {}
         shared_bytes = stat.get("total_shmem", stat.get("shmem", 0))
         memory_bytes = stat.get("total_rss", stat.get("anon", 0)) + shared_bytes
-        return Holding(memory_bytes, shared_bytes, int(_read(f"{pids}/pids.current")) if pids else 0)
+        return Holding(memory_bytes, shared_bytes, int(read_unless_gone(f"{pids}/pids.current") or 0) if pids else 0)
 
     def memory_fraction(self) -> float:
         """Return the part of their common limit that all jobs hold, without the page cache; 0 if there is no limit."""
@@ -294,12 +296,6 @@ class Cgroups:
         file = self._memory_limit_file(group)
         limit = _read(file).strip() if file is not None and file.exists() else ""
         return int(limit) if limit.isdigit() else None
-
-    def shared_bytes(self, group: Group) -> int:
-        """Return a group's shared memory and files in memory; 0 without a memory controller."""
-        memory = group.folder("memory")
-        stat = _table(_read(memory / "memory.stat")) if memory else {}
-        return stat.get("total_shmem", stat.get("shmem", 0))
 
     def _memory_limit_file(self, group: Group) -> Path | None:
         folder = group.folder("memory")
@@ -330,9 +326,9 @@ class Cgroups:
             raise
         return group
 
-    def charge_carrier(self, account: Account, pid: int) -> None:
-        """Count a process in the share and the usage of a user, outside their jobs. Blocks. Raises CgroupError, OSError."""
-        group = self.create(CARRIERS, Limits(), account)
+    def charge(self, account: Account, name: str, pid: int) -> None:
+        """Count a process in the share and the usage of a user, in a group `name` that is no job's. Blocks. Raises CgroupError, OSError."""
+        group = self.create(name, Limits(), account)
         for folder in (str(group.v2), *group.join_folders):
             _write(Path(folder, "cgroup.procs"), str(pid))
 

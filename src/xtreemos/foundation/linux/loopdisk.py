@@ -7,6 +7,7 @@ it mounted any more, also if whoever made it was killed. Pages are cached once (
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -36,6 +37,7 @@ FEATURES: Final = (
 """All said, for the defaults are each distribution's own. Without a journal and room to grow, making one writes 160 KB, whatever its size."""
 MOUNT_OPTIONS: Final = b"discard,noinit_itable"  # the second: what was never written is zero already
 DEVICE_TRIES: Final = 16
+GUEST_FOLDER_BYTES: Final = 128 << 20
 
 _LOOP_CTL_GET_FREE = 0x4C82
 _LOOP_CONFIGURE = 0x4C0A
@@ -144,6 +146,24 @@ def mount_memory(place: Path, options: str) -> None:
     """Mount a tmpfs in place of a disk. Raises OSError."""
     if _libc.mount(b"tmpfs", os.fsencode(place), b"tmpfs", _MS_NOSUID | _MS_NODEV, options.encode()):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(place))
+
+
+def make_guest_folder(place: Path, uid: int) -> None:
+    """Create a guest's private folder in the daemons' /run. It is a tmpfs of its own, so the guest cannot fill /run. Raises OSError.
+
+    It stays a plain folder where nothing can be mounted, as on a node without root, which has only one member.
+    """
+    place.mkdir(mode=0o700)
+    os.chown(place, uid, uid)
+    with contextlib.suppress(PermissionError):
+        mount_memory(place, f"size={GUEST_FOLDER_BYTES},nr_inodes={GUEST_FOLDER_BYTES >> 10},mode=700,uid={uid},gid={uid}")
+
+
+def remove_guest_folder(place: Path) -> None:
+    """Undo `make_guest_folder`, as far as a guest who still writes there allows."""
+    with contextlib.suppress(OSError):  # it is a plain folder, or gone
+        unmount(place)
+    shutil.rmtree(place, ignore_errors=True)
 
 
 def unmount(place: Path) -> None:

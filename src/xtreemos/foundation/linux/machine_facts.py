@@ -36,7 +36,8 @@ RUNTIMES = (
 _TAG = re.compile(r"[A-Za-z0-9_.:/+-]{1,64}")
 
 
-def _meminfo() -> dict[str, int]:
+def meminfo() -> dict[str, int]:
+    """Return the sizes of /proc/meminfo in bytes."""
     rows = (line.split() for line in Path("/proc/meminfo").read_text().splitlines())
     return {row[0].rstrip(":"): int(row[1]) * 1024 for row in rows if len(row) == 3}
 
@@ -69,7 +70,7 @@ def read_tags(path: Path) -> list[str]:
 
 def static_facts(node: str, state_dir: Path, tags_file: Path) -> dict[str, Any]:
     """Return what does not change while the node is up (but for the owner's tags)."""
-    memory = _meminfo()
+    memory = meminfo()
     disk = shutil.disk_usage(state_dir)
     return {
         "node": node,
@@ -87,7 +88,7 @@ def static_facts(node: str, state_dir: Path, tags_file: Path) -> dict[str, Any]:
 
 def live_facts(state_dir: Path) -> dict[str, Any]:
     """Return what changes: load, free memory and disk."""
-    memory = _meminfo()
+    memory = meminfo()
     return {
         "load": round(os.getloadavg()[0], 2),
         "memory_free": memory.get("MemAvailable", 0),

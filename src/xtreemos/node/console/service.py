@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import secrets
-import shutil
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -23,7 +22,6 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.identity.accounts import Account
-from xtreemos.foundation.linux.cgroups import Cgroups
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.foundation.values.console_origin import Origin, source_of
 from xtreemos.names import check_user
@@ -123,7 +121,7 @@ class Guesses:
 
 
 class Consoles(Component):
-    """The sign-ins of this node. `gids(user, vo)` are the numbers of a member's groups. For `cgroups()` see `workers.running`."""
+    """The sign-ins of this node. `gids(user, vo)` are the numbers of a member's groups. For `hosting()` see `workers.running`."""
 
     def __init__(
         self,
@@ -131,13 +129,13 @@ class Consoles(Component):
         seats: Seats,
         uid_for: Callable[[str, str], int],
         gids: Callable[[str, str], tuple[int, ...]],
-        cgroups: Callable[[], Cgroups | None],
+        hosting: Callable[[], workers.Hosting | None],
     ) -> None:
         self._node = node
         self._seats = seats
         self._uid_for = uid_for
         self._gids = gids
-        self._cgroups = cgroups
+        self._hosting = hosting
         self._origin = ""
         self._has_wildcard = False
         self._guesses = Guesses()
@@ -145,7 +143,8 @@ class Consoles(Component):
         self._tasks = Tasks()
 
     async def run(self) -> None:
-        shutil.rmtree(self._node.paths.sign_ins, ignore_errors=True)  # the workers of the last xosd may still be ending
+        for folder in self._node.paths.sign_ins.glob("*"):  # the workers of the last xosd may still be ending
+            workers.remove_place(folder)
         methods: dict[str, Handler] = {
             "console.status": self._status,
             "console.certificate": self._certificate,
@@ -264,7 +263,7 @@ class Consoles(Component):
         gids = self._gids(account.user, account.vo)
         await _audit(runtime, sign_in, "console.sign_in")
         async with workers.running(
-            paths, tag, account, gids=gids, issued=sign_in.issued, origin=str(origin), apps=apps, cgroups=self._cgroups()
+            paths, tag, account, gids=gids, issued=sign_in.issued, origin=str(origin), apps=apps, hosting=self._hosting()
         ) as worker:
             sign_in.outcome.set_result({"tag": tag, "socket": str(paths.sign_ins / tag / workers.SOCKET)})
             while not (worker.is_lost or sign_in.is_over(runtime, boot_clock_s())):

@@ -12,15 +12,14 @@ import os
 import shutil
 import socket
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from xtreemos.aem.agent.login.session import pack
 from xtreemos.fabric import rpc
 from xtreemos.foundation.identity.accounts import Account
-from xtreemos.foundation.linux import cgroup_paths
-from xtreemos.foundation.linux.cgroups import Cgroups
+from xtreemos.foundation.linux import cgroup_paths, loopdisk
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.foundation.values.console_origin import FRONT_UID
@@ -32,14 +31,16 @@ from xtreemos.vo.client.cda_client import Issued
 START_S: Final = 120.0
 SOCKET: Final = "http.sock"
 
+Hosting = Callable[[cgroup_paths.Account, int], contextlib.AbstractAsyncContextManager[None]]
+"""Keeps a process in a member's control group, and under the rules of `node/sandbox/protection.py`."""
+
 
 @contextlib.contextmanager
 def _place(folder: Path, uid: int) -> Iterator[socket.socket]:
     """Make a folder of root with the member's private HOME, and yield a listener there to which only the front can connect."""
     folder.mkdir(mode=0o711, parents=True)
     try:
-        (folder / "home").mkdir(mode=0o700)
-        os.chown(folder / "home", uid, uid)
+        loopdisk.make_guest_folder(folder / "home", uid)
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(folder / SOCKET))
             (folder / SOCKET).chmod(0o600)
@@ -47,7 +48,13 @@ def _place(folder: Path, uid: int) -> Iterator[socket.socket]:
             listener.listen()
             yield listener
     finally:
-        shutil.rmtree(folder, ignore_errors=True)  # the agent of a killed worker removes its sockets meanwhile
+        remove_place(folder)
+
+
+def remove_place(folder: Path) -> None:
+    """Remove the folder of one sign-in."""
+    loopdisk.remove_guest_folder(folder / "home")
+    shutil.rmtree(folder, ignore_errors=True)  # the agent of a killed worker removes its sockets meanwhile
 
 
 @contextlib.asynccontextmanager
@@ -60,17 +67,17 @@ async def running(
     issued: Issued,
     origin: str,
     apps: str,
-    cgroups: Cgroups | None,
+    hosting: Hosting | None,
 ) -> AsyncIterator[rpc.Peer]:
     """Yield the connection to a worker that serves its pages. Raises what the worker or its agent says, CgroupError and OSError.
 
-    The worker enters the member's group in `cgroups` before it gets the session, so its agent begins there, too. `cgroups` is None
+    The worker enters the member's group before it gets the session, so its agent begins there, too. `hosting` is None
     while members have no groups on this node.
     """
     home = str(paths.sign_ins / tag / "home")
     env = {"PATH": SYSTEM_PATH, "HOME": home, "XOS_AGENT_DIR": home, "XOS_GRID": str(paths.dir), "LANG": "C.UTF-8"}
     python = [sys.executable, "-P", "-s", "-m", "xtreemos.console.shared.worker"]
-    before = KILLED_FIRST if cgroups else member_scope(f"console of {account.unix_name}")  # systemd would move it out again
+    before = KILLED_FIRST if hosting else member_scope(f"console of {account.unix_name}")  # systemd would move it out again
     argv = [*before, *as_user(account.uid, gids), *python]
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -87,13 +94,13 @@ async def running(
                 start_new_session=True,
             )
         try:
-            if cgroups:
-                await asyncio.to_thread(cgroups.charge_carrier, cgroup_paths.Account(account.vo, account.user), process.pid)
-            session = base64.b64encode(pack(issued)).decode()
-            params = {"vo": account.vo, "user": account.user, "session": session, "origin": origin, "apps": apps}
-            await peer.call("start", params, timeout_s=START_S, fds=[listener.fileno()])
-            listener.close()  # else the front would wait for a worker that has ended
-            yield peer
+            member = cgroup_paths.Account(account.vo, account.user)
+            async with hosting(member, process.pid) if hosting else contextlib.nullcontext():
+                session = base64.b64encode(pack(issued)).decode()
+                params = {"vo": account.vo, "user": account.user, "session": session, "origin": origin, "apps": apps}
+                await peer.call("start", params, timeout_s=START_S, fds=[listener.fileno()])
+                listener.close()  # else the front would wait for a worker that has ended
+                yield peer
         finally:
             peer.close()
             try:

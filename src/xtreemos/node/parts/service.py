@@ -21,10 +21,11 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.ipc.frames import Kind
 from xtreemos.foundation.jobd.sandbox import SandboxSpec
-from xtreemos.foundation.linux.cgroup_paths import Account
+from xtreemos.foundation.linux.cgroup_paths import CARRIERS, Account
 from xtreemos.foundation.network import job_namespaces, netsockets
 from xtreemos.foundation.network.address_ranges import PARTS_FACT
 from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.shares import Shares
 from xtreemos.names import check_node
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig
@@ -66,7 +67,7 @@ class Parts(JobHook, Component):
         self._beside = Tasks()
         self._pools = Pools()
         self.arrivals = Arrivals()
-        self._bypass_count = 0
+        self._bypasses = Shares[Account](RELAYED_BYPASSES_MAX)
         self.is_possible = layout.program() is not None and os.access(netsockets.TUN, os.W_OK)
         self._can_widen = jobs.ranges.can_widen
 
@@ -187,7 +188,7 @@ class Parts(JobHook, Component):
 
     def _charge(self, account: Account, pid: int) -> None:
         if self._jobs.nests_groups:  # else users have no groups
-            self._jobs.cgroups.charge_carrier(account, pid)
+            self._jobs.cgroups.charge(account, CARRIERS, pid)
 
     def _allows_vxlan(self, runtime: VoRuntime, far: str) -> bool:
         return not runtime.reach.is_shut and (is_private(self._config(), far) or self._is_private_peer(runtime.vo, far))
@@ -304,11 +305,9 @@ class Parts(JobHook, Component):
     async def _bypass(self, call: ServerCall) -> Any:
         """`part.carry {job, user, to, from}` of the node that has part `from`: EVENT `{ticket, key}` for a link between the two parts' native carriers. Stays open as long as the link."""
         running, carrier = await self._called(call)
-        if self._vos[running.vo].reach.is_shut and self._bypass_count >= RELAYED_BYPASSES_MAX:
+        account = Account(running.vo, running.user)
+        if self._vos[running.vo].reach.is_shut and not self._bypasses.has_room(account):
             raise TryLater(f"node {self._jobs.node} takes no further link by its relay")
-        self._bypass_count += 1
-        try:
+        with self._bypasses.holding(account):
             await carrier.bypass.accept(call.params["from"], call, self.arrivals)
-        finally:
-            self._bypass_count -= 1
         return {}

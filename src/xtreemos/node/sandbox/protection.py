@@ -13,6 +13,9 @@ book, so other users may use the rest until it is needed. Three rules make that 
 - Files in memory outlive the process that the kernel kills, so the kernel would go on to the booked job. They must therefore leave the
   bookings of other users room to grow, or the node kills their whole job.
 
+The rules hold from a job's first instruction: each job starts with its score, and a booked job starts only when the other jobs have
+theirs, and the files that were in its way are gone.
+
 Children may book the memory of their parents again, or they would wait for each other. While bookings thus exceed the node, the
 borrowed memory counts only once, and the kernel keeps the borrower's jobs together out of the memory that other users have booked.
 
@@ -27,16 +30,18 @@ import dataclasses
 import errno
 import logging
 import math
+import time
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from xtreemos.aem.status import ExitRecord
 from xtreemos.foundation.jobd.reasons import REASON_NODE_MEMORY
 from xtreemos.foundation.jobd.sandbox import OOM_SCORE
-from xtreemos.foundation.linux.cgroup_paths import Account
+from xtreemos.foundation.linux.cgroup_paths import Account, console_group
 from xtreemos.foundation.linux.cgroups import CgroupError, Cgroups, Holding, Limits
+from xtreemos.foundation.linux.machine_facts import meminfo
 from xtreemos.foundation.util.shares import share_of
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd, Start
@@ -49,12 +54,17 @@ RESERVE_BYTES_MIN: Final = 512 << 20
 RESERVE_BYTES_MAX: Final = 8 << 30
 UNBOOKED_BYTES_MIN: Final = 64 << 20
 """Each user may use so much without a booking, or no shell could start on a node whose memory is all booked."""
+CONSOLE_BYTES: Final = 192 << 20
+"""Each console worker, with its agent, adds so much to `UNBOOKED_BYTES_MIN`."""
 HEADROOM_PART: Final = 10
 """The unused memory of bookings stays free up to this fraction of the node's limit."""
 GROWTH_BYTES: Final = 2 << 30
 """Files in memory leave bookings at least so much room, because a job may allocate that between two passes."""
 VICTIM_SCORE: Final = 1000
 INTERVAL_S: Final = 0.5
+SETTLE_S: Final = 2.0
+"""A booked job waits at most so long for the scores and the files of other jobs."""
+SETTLE_AGAIN_S: Final = 0.01
 KILLED_MAX: Final = 256
 
 
@@ -69,6 +79,10 @@ class Booking(NamedTuple):
     lends: bool = False
     is_started: bool = True
     """False while its processes do not exist yet, or CRIU is setting their scores."""
+    start_score: int = OOM_SCORE
+    """The score with which it was started."""
+    worker_count: int = 0
+    """Above 0, the container is the control group of so many console workers."""
 
 
 def reserve_bytes(machine_bytes: int) -> int:
@@ -135,12 +149,14 @@ def memory_limits(bookings: Sequence[Booking], held: Mapping[Account, Holding], 
     unused, excess = booked - used, used - booked
     booked_bytes, unused_bytes, excess_bytes = booked.total(), unused.total(), excess.total()
     limits = borrowers_limits(bookings, capacity_bytes)
+    workers = Counter({one.account: one.worker_count for one in bookings if one.worker_count})
     for account in held.keys() - limits.keys():
         if booked[account] < booked_bytes:
             lent_bytes = max(0, unused_bytes - unused[account] - capacity_bytes // HEADROOM_PART)
             spare_bytes = capacity_bytes - booked_bytes + lent_bytes
             equal_bytes = spare_bytes // (len(excess) + (account not in excess))
-            limits[account] = booked[account] + max(spare_bytes - excess_bytes + excess[account], equal_bytes, UNBOOKED_BYTES_MIN)
+            least_bytes = UNBOOKED_BYTES_MIN + workers[account] * CONSOLE_BYTES
+            limits[account] = booked[account] + max(spare_bytes - excess_bytes + excess[account], equal_bytes, least_bytes)
     return limits
 
 
@@ -166,16 +182,23 @@ def booked_score(booked_bytes: int, capacity_bytes: int) -> int:
     return max(0, OOM_SCORE - math.ceil(1000 * booked_bytes / capacity_bytes))
 
 
+def unbooked_score(bookings: Sequence[Booking], capacity_bytes: int) -> int:
+    """Return the lowest `oom_score_adj` with which the smallest process is killed before the largest booked job."""
+    largest_bytes = max((one.memory_bytes for one in bookings), default=0)
+    return max(OOM_SCORE, math.ceil(1000 * largest_bytes / capacity_bytes))
+
+
 def scores(bookings: Sequence[Booking], victim: Account | None, capacity_bytes: int) -> dict[str, int]:
     """Return the `oom_score_adj` of each container. A victim's own bookings protect his jobs, unless he has booked memory twice."""
-    largest_bytes = max((one.memory_bytes for one in bookings), default=0)
-    unbooked_score = max(OOM_SCORE, math.ceil(1000 * largest_bytes / capacity_bytes))
+    least = unbooked_score(bookings, capacity_bytes)
     is_borrower = victim in borrowers_limits(bookings, capacity_bytes)
 
     def score(one: Booking) -> int:
         if one.account == victim and (is_borrower or not one.memory_bytes):
             return VICTIM_SCORE
-        return booked_score(one.memory_bytes, capacity_bytes) if one.memory_bytes else unbooked_score
+        if one.memory_bytes:
+            return booked_score(one.memory_bytes, capacity_bytes)
+        return max(least, one.start_score)  # a spare sandbox passes its score on to the next job
 
     return {one.container: score(one) for one in bookings}
 
@@ -192,12 +215,6 @@ def _set_score(pids: Iterable[int], score: int) -> bool:
     return had_it
 
 
-def _machine_memory() -> tuple[int, int]:
-    """Return the machine's total and available memory in bytes."""
-    rows = {words[0]: int(words[1]) << 10 for words in map(str.split, Path("/proc/meminfo").read_text().splitlines())}
-    return rows["MemTotal:"], rows["MemAvailable:"]
-
-
 class Enforcer:
     """Applies the rules to the kernel. Its methods block, and are called by one thread at a time."""
 
@@ -211,7 +228,10 @@ class Enforcer:
         self._has_scores = True  # an earlier xosd may have set some
         self._active: Container[Account] = ()
         self._is_contended = False
+        self._is_freeing = False  # the files of a killed job still endanger a booking
         self._trouble = ""
+        self.unbooked_score = OOM_SCORE
+        """The score with which a job without a booking must start."""
         self.score_min = min(OOM_SCORE, int(Path("/proc/self/oom_score_adj").read_text()))
         """In a container, root may be unable to give a job a lower score than its own."""
         self.killed: deque[str] = deque(maxlen=KILLED_MAX)
@@ -221,9 +241,15 @@ class Enforcer:
         """Tell whether the present limits of a user suit a further job without a booking. This does not block."""
         return account in self._active or (account in self._limits and not self._is_contended)
 
+    def is_settled(self, bookings: Sequence[Booking]) -> bool:
+        """Tell whether the latest pass has made the bookings safe, or a further one would not help. This does not block."""
+        doubtful = (one for one in bookings if not one.memory_bytes and one.start_score < self.unbooked_score)
+        return bool(self._trouble) or (not self._is_freeing and all(one.container in self._scores for one in doubtful))
+
     def enforce(self, bookings: Sequence[Booking], *, is_nested: bool = True) -> None:
         """Make one pass. A failure is logged once, and the next pass tries again. Users have groups only if the layout `is_nested`."""
         errors: list[Exception] = []
+        self.unbooked_score = unbooked_score(bookings, self._capacity_bytes)
         try:
             held = {account: self._cgroups.holding(account) for account in {one.account for one in bookings}}
             try:
@@ -241,10 +267,11 @@ class Enforcer:
     def _kill_hoarding_job(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> Account | None:
         """Kill one job whose files in memory endanger a booking; return its user for as long as those files exist."""
         if (hoarder := choose_hoarder(bookings, held, self._capacity_bytes)) is None:
+            self._is_freeing = False
             return None
         unbooked = [one.container for one in bookings if one.account == hoarder and not one.memory_bytes]
         groups = {container: self._cgroups.adopt(container, hoarder) for container in unbooked}
-        sizes = Counter({container: self._cgroups.shared_bytes(group) for container, group in groups.items()})
+        sizes = Counter({container: self._cgroups.holding_of(group).shared_bytes for container, group in groups.items()})
         booked_bytes = _by_account(bookings)[hoarder]
         if 2 * sizes.total() < held[hoarder].shared_bytes - booked_bytes or not sizes.total():
             return None  # most of the files belong to a job that has ended
@@ -255,6 +282,7 @@ class Enforcer:
                 )
                 self.killed.append(container)
                 self._cgroups.kill(groups[container])
+                self._is_freeing = True
         return hoarder
 
     def _update_limits(
@@ -286,27 +314,29 @@ class Enforcer:
 
     def _update_scores(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> None:
         is_scarce = self._is_scarce(bookings, held)
-        if not (is_scarce or self._has_scores):
+        if not (is_scarce or self._has_scores or self.unbooked_score > OOM_SCORE):
             return
         own = _by_account(without_borrowed(bookings, self._capacity_bytes))
         uses = ((Booking("", account, own[account]), one.memory_bytes) for account, one in held.items())
         wanted = scores(bookings, choose_victim(uses) if is_scarce else None, self._capacity_bytes)
         self._scores = {container: score for container, score in self._scores.items() if wanted.get(container) == score}
         for one in bookings:
+            if one.worker_count:  # a further worker may have entered the group
+                self._scores.pop(one.container, None)
             if one.is_started and one.container not in self._scores:
                 pids = self._cgroups.pids(self._cgroups.adopt(one.container, one.account))
                 if _set_score(pids, max(wanted[one.container], self.score_min)):
                     self._scores[one.container] = wanted[one.container]
-        self._has_scores = is_scarce or len(self._scores) < len(wanted)
+        self._has_scores = is_scarce or self.unbooked_score > OOM_SCORE or len(self._scores) < len(wanted)
 
     def _is_scarce(self, bookings: Sequence[Booking], held: Mapping[Account, Holding]) -> bool:
         """Tell whether jobs hold or have booked half of their limit, or less than a quarter of the machine's memory is available."""
         if not bookings:
             return False
         claimed_bytes = sum(one.memory_bytes for one in bookings) + sum(one.memory_bytes for one in held.values())
-        total_bytes, available_bytes = _machine_memory()
+        machine = meminfo()
         is_claimed = claimed_bytes >= self._capacity_bytes // 2
-        return is_claimed or self._cgroups.memory_fraction() >= 0.5 or available_bytes < total_bytes // 4
+        return is_claimed or self._cgroups.memory_fraction() >= 0.5 or machine["MemAvailable"] < machine["MemTotal"] // 4
 
 
 class Protection(JobHook, Component):
@@ -323,7 +353,7 @@ class Protection(JobHook, Component):
         is_dedicated: bool = False,
     ) -> None:
         """`live` is the node's table of attempts, which its owner keeps current. For `lent_bytes` see `jobs_memory_bytes`."""
-        self._capacity_bytes = jobs_memory_bytes(_machine_memory()[0], lent_bytes)
+        self._capacity_bytes = jobs_memory_bytes(meminfo()["MemTotal"], lent_bytes)
         self._threads_max = probe_sizes().all_threads_max(cgroups.threads_of_machine())
         self._lends = lends
         self._is_nested = is_nested
@@ -333,6 +363,8 @@ class Protection(JobHook, Component):
         self._wake = asyncio.Event()
         self._enforcer = Enforcer(cgroups, self._capacity_bytes, self._threads_max)
         self._enforcing = asyncio.Lock()
+        self._start_scores: dict[str, int] = {}  # by attempt, unless it is OOM_SCORE
+        self._workers: Counter[Account] = Counter()
 
     async def startup(self) -> None:
         try:
@@ -345,13 +377,35 @@ class Protection(JobHook, Component):
     async def before_start(self, running: RunningAttempt) -> None:
         self._wake.set()
         is_ready = self._enforcer.is_ready_for(Account(running.vo, running.user))
-        if running.use.memory_bytes or (not is_ready and self._is_nested()):
+        if running.use.memory_bytes:
+            await self._settle()
+        elif not is_ready and self._is_nested():
             await self._enforce()
 
     async def prepare(self, start: Start) -> None:
+        score = self._enforcer.unbooked_score
         if booked_bytes := self._booked_bytes(start.running):
             score = max(booked_score(booked_bytes, self._capacity_bytes), self._enforcer.score_min)
+        if score != OOM_SCORE:
+            self._start_scores[start.running.key] = score
             start.adapt(lambda sandbox: dataclasses.replace(sandbox, oom_score=score))
+
+    async def resume(self, running: RunningAttempt) -> None:  # noqa: ARG002  # the interface
+        if self._enforcer.unbooked_score > OOM_SCORE:  # CRIU has restored the scores of another time and node
+            await self._enforce()
+
+    @contextlib.asynccontextmanager
+    async def hosting(self, account: Account, pid: int) -> AsyncIterator[None]:
+        """Count a console worker as a user's job without a booking. Raises CgroupError, OSError."""
+        self._workers[account] += 1
+        try:
+            await self._enforce()  # raises the user's limit before the worker needs that
+            await asyncio.to_thread(self._cgroups.charge, account, console_group(account), pid)
+            await self._enforce()
+            yield
+        finally:
+            self._workers -= Counter([account])
+            self._wake.set()
 
     async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
         container = f"{running.array}.{SANDBOX}" if running.array else running.container
@@ -368,8 +422,16 @@ class Protection(JobHook, Component):
             self._wake.clear()
             await asyncio.sleep(INTERVAL_S)
             await self._enforce()
+            self._start_scores = {key: score for key, score in self._start_scores.items() if key in self._live}
             if any(one.exit is None for one in self._live.values()):
                 self._wake.set()
+
+    async def _settle(self) -> None:
+        end_s = time.monotonic() + SETTLE_S
+        await self._enforce()
+        while not self._enforcer.is_settled(self._bookings()) and time.monotonic() < end_s:
+            await asyncio.sleep(SETTLE_AGAIN_S)  # nothing announces that the kernel has freed a job's files
+            await self._enforce()
 
     async def _enforce(self) -> None:
         async with self._enforcing:
@@ -380,14 +442,16 @@ class Protection(JobHook, Component):
 
     def _bookings(self) -> list[Booking]:
         """Tasks count with their array's container."""
-        return [
+        workers = [Booking(console_group(account), account, 0, worker_count=count) for account, count in self._workers.items()]
+        return workers + [
             Booking(
                 one.container,
                 Account(one.vo, one.user),
                 self._booked_bytes(one),
                 one.depth,
                 bool(one.use.memory_bytes) and self._lends(one),
-                one.state in ("running", "stopped"),
+                one.state != "starting",
+                self._start_scores.get(one.key, OOM_SCORE),
             )
             for one in self._live.values()
             if one.exit is None and one.state in ("starting", "held", "running", "stopped") and not one.array

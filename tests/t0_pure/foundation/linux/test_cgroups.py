@@ -52,7 +52,7 @@ def test_a_carrier_joins_its_user_in_each_hierarchy_and_is_no_job(tmp_path):
         file.parent.mkdir(parents=True)
         file.touch()
     groups = Cgroups("n1", tmp_path / "v2", {"cpu": tmp_path / "cpu"})
-    groups.charge_carrier(Account("demo", "alice"), 77)
+    groups.charge(Account("demo", "alice"), "for=carriers", 77)
     assert [file.read_text() for file in files] == ["77", "77"]
     assert not groups.each_job()
 

@@ -575,7 +575,7 @@ class Checkpointer:
         try:
             if not (limit_bytes := cgroups.memory_limit(group)):
                 return math.inf
-            other_bytes = cgroups.shared_bytes(group) + memory_check.overhead_bytes(pids)
+            other_bytes = cgroups.holding_of(group).shared_bytes + memory_check.overhead_bytes(pids)
             return memory_check.check_limit(self.folder(running), limit_bytes, other_bytes=other_bytes, wanted_bytes=wanted_bytes)
         except OSError as error:  # as after a kill
             raise NotSaved(f"its memory cannot be measured: {error.strerror}") from error
