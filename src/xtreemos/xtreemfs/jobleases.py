@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -9,6 +11,7 @@ from typing import Final
 import msgspec
 
 NAME: Final = ".job-leases"
+RESERVE_BYTES: Final = 16 << 10
 DRAIN_S: Final = 3.5
 """The calls that a job has begun may finish for so long after its lease. No other attempt begins within 5 s of a lease's end."""
 
@@ -31,6 +34,16 @@ def read(folder: Path) -> dict[str, JobLease]:
 def write(folder: Path, leases: Mapping[str, JobLease]) -> None:
     """Replace the file, without a sync. Raises OSError."""
     new = folder / f"{NAME}.new"
-    new.touch(0o600)
-    new.write_bytes(msgspec.msgpack.encode(leases))
+    data = msgspec.msgpack.encode(leases)
+    with open(os.open(new, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:  # without O_TRUNC, which would free the reserve
+        file.write(data)
+        file.truncate()
     new.replace(folder / NAME)
+    reserve(folder, len(data))
+
+
+def reserve(folder: Path, used_bytes: int = 0) -> None:
+    """Set space aside for the next `write`, if there is any. Without renewals, a full /run would stop the file calls of jobs."""
+    new = folder / f"{NAME}.new"
+    with contextlib.suppress(OSError), open(os.open(new, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:  # `write` reports errors
+        file.write(bytes(used_bytes + RESERVE_BYTES))

@@ -176,3 +176,26 @@ def test_a_full_disk_ends_no_daemon_and_no_job(node):
     node.out(f"xos wait {waiting}", timeout_s=120)
     until(lambda: not node.sh("id dave.demo", user=None, node="n2").returncode, "the new member's account")
     finish(node, booked)
+
+
+def test_a_job_beside_a_large_booking_has_its_score_from_the_start(node):
+    booked = keeper(node, 1)
+    found = node.out("for run in 1 2 3 4; do xos run -n --node n2 -- cat /proc/self/oom_score_adj; done", user="bob")
+    assert min(map(int, found.split())) >= 1000 * BOOKED_MIB / LENT_MIB
+    finish(node, booked)
+
+
+@pytest.mark.parametrize("fill", ["dd if=/dev/zero of=blocks bs=64k", "seq 9000 | xargs touch"])
+def test_a_full_run_directory_ends_no_daemon_and_stops_no_job(node, fill):
+    writer = begin(node, "alice", "--retry 1 -- sh -c 'rm -f end; echo holds; until test -e end; do date >>ticks; sleep 1; done'")
+    as_owner(node, "mount -o remount,size=32m,nr_inodes=8000 /run; mkdir /run/others")
+    try:
+        assert b"No space left" in node.sh(f"cd /run/others; {fill}", user=None, node="n2").stderr
+        ticks = "xos run -n --node n1 --cwd home -- sh -c 'wc -l <ticks'"
+        before = int(node.out(ticks))
+        node.sh("xos ssh-config >/tmp/ssh; ssh -F /tmp/ssh n2 true; xos run -n --node n2 --memory 50M -- true")
+        until(lambda: int(node.out(ticks)) > before + 25, "writes after the job's lease was renewed", 90)
+    finally:
+        as_owner(node, "rm -r /run/others")
+    node.out(f"xos run -n --node n1 --cwd home -- touch end && xos wait {writer}")
+    assert node.row(writer)["attempt"] == 1

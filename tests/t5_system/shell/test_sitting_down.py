@@ -94,6 +94,11 @@ def test_root_needs_no_password(node):
     assert node.out("su - dora -c 'id -un; pwd'", user=None, node="n2") == "dora\n/home/dora.demo\n"
 
 
+def test_a_seated_member_cannot_fill_the_folder_of_the_daemons(node):
+    fill = "cd /run/xtreemos/seats/$(id -u); fallocate -l 200M large; rm -f large"
+    assert b"No space left" in node.sh(f"su - dora -c '{fill}'", user=None, node="n2").stderr
+
+
 def test_xos_shell_is_the_same_for_somebody_with_another_account(node):
     entered = [(r"\$ ", "xos login dora@demo"), ("Password of dora@demo: ", PASSWORD), (r"\$ ", "xos shell"), (r"dora@\S+\$ ", LOOK)]
     said, _code = talk(node, as_hugo("bash --norc"), *entered, (r"\$ ", "echo rc=$?; su - dora"), ("Password: ", "none"), (r"\$ ", "exit"))

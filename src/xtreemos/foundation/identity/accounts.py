@@ -11,8 +11,6 @@ checksum, and `repair` compares the two before the table is opened.
 from __future__ import annotations
 
 import logging
-import os
-import secrets
 import sqlite3
 import zlib
 from collections.abc import Container, Iterable
@@ -407,8 +405,5 @@ def write_snapshot(
         }
         for account in accounts
     ]
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     groups = [{"group": team.name, "vo": team.vo, "gid": team.gid, "members": list(team.members)} for team in teams]
-    temporary.write_bytes(msgspec.json.encode({"users": users, "groups": groups}))
-    os.chmod(temporary, 0o644)  # names and uids are public on the machine, as /etc/passwd is
-    temporary.replace(path)
+    write_atomically(path, msgspec.json.encode({"users": users, "groups": groups}), 0o644)  # public, as /etc/passwd is

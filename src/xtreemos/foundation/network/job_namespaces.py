@@ -301,7 +301,7 @@ class JobNetPool:
         interface, hardware = f"{PREFIX}{number}", (b"\x02" + os.urandom(5)).hex(":")  # programs derive unique ids from it
         path = self._dir / interface
         try:
-            path.touch(mode=0o600)
+            _make_mount_point(path)
             run_tool(["unshare", f"--net={path}", "sh", "-c", _NO_IPV6])
             outside = f"link add {interface} address {_GATEWAY_HARDWARE} type veth peer name eth0 address {hardware} netns {path}\n"
             outside += f"link set {interface} up\nneigh replace {address} lladdr {hardware} dev {interface} nud permanent\n"
@@ -320,6 +320,13 @@ class JobNetPool:
     def _destroy(self, interface: str, path: Path) -> None:
         _delete(interface)
         _unpin(path)
+
+
+def _make_mount_point(path: Path) -> None:
+    try:
+        path.touch(mode=0o600)
+    except OSError as error:
+        raise NetworkFailed(f"{path} cannot be created: {error.strerror}", "tell the node's owner") from error
 
 
 def _delete(interface: str) -> None:

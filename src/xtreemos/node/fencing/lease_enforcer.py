@@ -55,6 +55,7 @@ class Fencing(JobHook):
         self._jobs = jobs
         self._folder = jobs.paths.run / "fs"
         self._published = jobleases.read(self._folder)
+        jobleases.reserve(self._folder)
         self._recovered_s = math.inf
         self._failing: set[str] = set()
         """The sandboxes whose latest freezing or thawing has failed, which has been logged."""

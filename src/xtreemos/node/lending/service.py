@@ -16,6 +16,7 @@ from typing import Any
 from xtreemos.aem.scheduling.model import WITHHELD
 from xtreemos.errors import XosError
 from xtreemos.foundation.jobd.model import SuspendedFor
+from xtreemos.foundation.util.atomic_files import lacks_space
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running_attempt import SANDBOX, RunningAttempt
@@ -129,7 +130,11 @@ class Lending(Component):
         input_at = await asyncio.to_thread(self._presence.last_input_at, time.time())
         if input_at > self._input_at or not self._seen.exists():
             self._input_at = max(input_at, self._input_at)
-            self._seen.touch(0o600)
+            try:
+                self._seen.touch(0o600)
+            except OSError as error:  # without the file, the next xosd assumes that the owner is present
+                if not lacks_space(error):
+                    raise
 
     async def _freeze_and_thaw(self) -> None:
         machine = self.current()

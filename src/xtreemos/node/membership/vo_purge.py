@@ -35,6 +35,7 @@ from xtreemos.fabric.store import damage
 from xtreemos.foundation import portable, tools
 from xtreemos.foundation.filescope import is_personal
 from xtreemos.foundation.identity.accounts import Accounts
+from xtreemos.foundation.linux import loopdisk
 from xtreemos.foundation.linux.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.paths import GRID_FILES, SEATS, NodePaths
 from xtreemos.foundation.util import formats
@@ -259,6 +260,8 @@ def _purge(paths: NodePaths, vo: str) -> None:
         uids |= {one.uid for one in accounts.mappings() if one.vo == vo}  # not earlier: local people keep their processes
         home_binds.unbind_all(vo)
         mounts.abandon_all(paths, vo)
+        for seat in filter(os.path.ismount, (paths.run / SEATS.name / str(uid) for uid in uids)):
+            loopdisk.unmount(seat)
         mounts.take_away(str(GRID_FILES / vo))
         _archive_audits(paths, vo, archive.make(paths, vo, root))
         with contextlib.closing(NodeStore(paths.private / "jobs.sqlite")) as store:

@@ -21,7 +21,7 @@ from xtreemos.foundation.ipc.listener import accept_each
 from xtreemos.foundation.ipc.peer_credentials import peer_ids
 from xtreemos.foundation.ipc.socketpaths import bind_path
 from xtreemos.foundation.ipc.untrusted_sockets import GuestSocket
-from xtreemos.foundation.util.async_tasks import Tasks
+from xtreemos.foundation.util.async_tasks import Tasks, despite_full_disk
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.app_folder import folder_of
 from xtreemos.node.jobs.local import LocalJobs
@@ -91,11 +91,16 @@ class _Door:
 
 
 async def serve_events(vo: str, jobs: LocalJobs, samples: Samples) -> None:
-    """Take the events of a VO's jobs until cancelled. The VO's folder must be there."""
+    """Take the events of a VO's jobs until cancelled."""
     path = folder_of(jobs.paths, vo) / EVENTS_SOCKET
-    path.unlink(missing_ok=True)
     listener = GuestSocket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    bind_path(listener, path)
+
+    async def bind() -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)
+        bind_path(listener, path)
+
+    await despite_full_disk(bind, "the socket for the jobs' events")
     path.chmod(0o666)
     listener.listen(128)
     door = _Door(vo, jobs, samples)

@@ -29,6 +29,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.distribution import pam_hint
 from xtreemos.foundation.identity.accounts import Account, Accounts
+from xtreemos.foundation.linux import loopdisk
 from xtreemos.foundation.linux.cgroup_paths import path_of_process
 from xtreemos.foundation.linux.process_exit import stat_fields
 from xtreemos.foundation.paths import SEATS, NodePaths
@@ -279,8 +280,10 @@ def _make_seat(uid: int) -> None:
     SEATS.mkdir(mode=0o755, exist_ok=True)
     seat = SEATS / str(uid)
     with contextlib.suppress(FileExistsError):
-        seat.mkdir(mode=0o700)
-        os.chown(seat, uid, uid)
+        loopdisk.make_guest_folder(seat, uid)
+        if os.path.ismount(seat) and f" {seat} " not in Path("/proc/1/mountinfo").read_text(errors="replace"):
+            # The node has a mount namespace of its own, so logins would not see the agent's sockets.
+            loopdisk.unmount(seat)
 
 
 def _processes_of(uid: int, until: float) -> list[int]:

@@ -11,6 +11,8 @@ import msgspec
 
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall, params_as
+from xtreemos.foundation.util.async_tasks import despite_full_disk
+from xtreemos.infra.proxy_launcher import ProxyLauncher
 from xtreemos.node.component import Component
 from xtreemos.node.files.servers import Files
 from xtreemos.node.jobs.app_folder import keeper_for
@@ -93,7 +95,10 @@ async def serve_topics(runtime: VoRuntime, jobs: LocalJobs, prover: Prover, file
                     break
         return None
 
-    await keeper_for(jobs.paths, runtime, jobs.accounts, by_ticket, topic_tokens.SiteTokens(at_site)).run()
+    async def prepare() -> ProxyLauncher:
+        return keeper_for(jobs.paths, runtime, jobs.accounts, by_ticket, topic_tokens.SiteTokens(at_site))
+
+    await (await despite_full_disk(prepare, "the folder of the jobs' programs")).run()
 
 
 def _distinct_valid(runtime: VoRuntime, tickets: Iterable[bytes]) -> Iterator[bytes]:

@@ -356,7 +356,11 @@ class SshDoors(Component):
         ticks = start_ticks(process.pid)
         connection = Connection(pid=process.pid, ticks=ticks or 0, vo=door.vo, address=address, network=network or "")
         self.connections[process.pid] = connection
-        self._note(connection)
+        try:
+            self._note(connection)
+        except OSError as error:  # a later xosd could not end a connection without a note
+            log.warning("ssh: %s is turned away: %s", address, error)
+            hang_up(connection)
         await process.wait()
         await self._ended(connection)
 
@@ -395,8 +399,12 @@ class SshDoors(Component):
     def _note(self, connection: Connection) -> None:
         path = self._note_path(connection)
         temporary = path.with_name(f".{connection.pid}")
-        temporary.write_bytes(msgspec.json.encode(connection))
-        temporary.replace(path)
+        try:
+            temporary.write_bytes(msgspec.json.encode(connection))
+            temporary.replace(path)
+        except OSError:
+            temporary.unlink(missing_ok=True)
+            raise
         path.with_name(str(connection.pid)).unlink(missing_ok=True)  # its name until release 0.3
 
     async def _ended(self, connection: Connection) -> None:

@@ -14,6 +14,7 @@ from xtreemos.aem import spread
 from xtreemos.aem.shell.folder import INNER, JobFolder
 from xtreemos.errors import TryLater
 from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec
+from xtreemos.foundation.linux import loopdisk
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import ToolMissing, native
 from xtreemos.node.jobs.app_folder import INNER_FOLDER
@@ -84,7 +85,7 @@ class JobShells(JobHook):
     def _furnish(self, folder: Path, start: Start) -> None:
         folder.parent.mkdir(exist_ok=True)
         folder.parent.chmod(0o755)
-        folder.mkdir(mode=0o700)
+        loopdisk.make_guest_folder(folder, start.uid)
         for name in ("catch.so", "view.so"):
             if (library := native(f"libxos{name}")) is None:
                 raise ToolMissing(f"node {self._jobs.node} lacks the libraries of the grid shell", "tell its owner")
@@ -96,7 +97,7 @@ class JobShells(JobHook):
             (folder / "spread").touch()
         else:
             (folder / "login").write_text(_LOGIN, encoding="utf-8")
-        for path in (*folder.iterdir(), folder):
+        for path in folder.iterdir():
             os.chown(path, start.uid, start.uid, follow_symlinks=False)
 
     def release(self, running: RunningAttempt) -> None:
@@ -110,4 +111,4 @@ class JobShells(JobHook):
     def _remove(self, key: str) -> None:
         if key in self._keys:
             self._keys.remove(key)
-            shutil.rmtree(shell_of(self._jobs.paths, key), ignore_errors=True)  # its agent may still write; `recover` tries again
+            loopdisk.remove_guest_folder(shell_of(self._jobs.paths, key))  # its agent may still write; `recover` tries again

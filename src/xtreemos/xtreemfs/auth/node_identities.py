@@ -71,11 +71,11 @@ class NodeIdentities:
         ticket = peek_ticket(record)
         check_user(ticket.user)
         self._add(ticket, record)
-        appended = self._appended.get(ticket.user, USER_TICKETS_MAX)
+        appended = self._appended.pop(ticket.user, USER_TICKETS_MAX)  # a failed append may leave half a record
         if ticket.job and appended < USER_TICKETS_MAX:  # each job brings one: not all others are written again for it
-            self._appended[ticket.user] = appended + 1
-            with (self._folder / ticket.user).open("ab", buffering=0) as file:
+            with (self._folder / ticket.user).open("ab") as file:
                 file.write(_framed(record))
+            self._appended[ticket.user] = appended + 1
         else:
             self._write(ticket.user)
         return ticket.user
