@@ -59,6 +59,8 @@ def _report(node: str, answer: dict[str, Any]) -> None:
     vo_members.note_revoked_tokens(answer)
     for key in answer.get("open_tokens", ()):
         text.note(f"{node} can join again with its token, until you type: xos vo token revoke {key}")
+    if cluster := answer.get("ended_cluster_token"):
+        text.note(f"the token of cluster {cluster} is void; for a new one, type on one of its machines: xos cluster invite")
     note_forgotten(node, answer.get("attested"))
 
 

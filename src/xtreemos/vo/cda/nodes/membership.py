@@ -478,7 +478,7 @@ class Machines:
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
     async def remove_node(self, caller: Caller, params: RemoveParams) -> dict[str, Any]:
-        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes, attested?, open_tokens?, revoked_tokens?}`: the volumes that were kept there, and the values that are forgotten."""
+        """Take a node out of the VO: by an administrator, or the node itself (`xos leave`). Answers `{node, core, volumes, attested?, open_tokens?, revoked_tokens?, ended_cluster_token?}`: the volumes that were kept there, and the values that are forgotten."""
         desk, name = self.desk, names.check_node(params.node)
         if caller.kind == "node" and caller.name != name:
             raise NotAllowed(f"{caller} may only leave by itself")
@@ -496,6 +496,9 @@ class Machines:
         await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
         tokens = await self._settle_tokens(name, held.record, is_compromised=params.compromised)
         await (self._note_compromised(name, held.record.joined_at) if params.compromised else self.note_leaving(held.record))
+        cluster = await desk.registry.clusters.get(forgotten.cluster) if forgotten.cluster and caller.kind != "node" else None
+        if cluster and desk.now() < cluster.record.token_expires_at:
+            tokens["ended_cluster_token"] = forgotten.cluster
         await self.expel(name, str(caller), ends_cluster_token=caller.kind != "node")
         volumes = await desk.registry.forget_metadata_server(name)
         await desk.publish_account()

@@ -176,6 +176,7 @@ def test_a_clusters_token_ends_with_the_removal_of_a_machine(world):
     call(world, "cluster_found", n1, cluster="pool", sealed=b"")
     call(world, "cluster_invite", n1, cluster="pool", secret=bytes(32))
     call(world, "cluster_join", n2, cluster="pool", secret=bytes(32))
-    call(world, "remove_node", node="n1", compromised=True)
+    assert call(world, "remove_node", node="n1", compromised=True)["ended_cluster_token"] == "pool"
     with pytest.raises(BadToken):
         call(world, "cluster_join", n3, cluster="pool", secret=bytes(32))
+    assert "ended_cluster_token" not in call(world, "remove_node", node="n2")
