@@ -33,7 +33,8 @@ class Site:
         self.keys = msgspec.structs.replace(keys, grid=msgspec.structs.replace(keys.grid, signing_seed=grid.operator.seed))
 
     async def push(self, terms=TERMS, revocations=()):
-        await (await self.grid.system_account()).push_account(self.keys.topics_account_token(terms, revocations, int(time.time())))
+        void = self.keys.void_keys(revocations, now := int(time.time()), {})
+        await (await self.grid.system_account()).push_account(self.keys.topics_account_token(terms, void, now))
 
     def token(self, terms=TERMS):
         return self.keys.for_topics(ALICE, "alice", terms, now=int(time.time()) - 60, expires_at=int(time.time()) + 3600)

@@ -339,6 +339,14 @@ def decode(token: str) -> Claims:
     return claims
 
 
+def admitted(token: str) -> Claims:
+    """Read a token that a server has admitted, without a second check of its signature. Raises BadToken.
+
+    `decode` refuses spellings of a signature that the servers accept, so a client could hide from a caller of that function.
+    """
+    return _claims(_load(token.partition(".")[2].partition(".")[0]))
+
+
 def _claims(body: dict[str, Any]) -> Claims:
     nats = body.get("nats")
     if not isinstance(nats, dict):

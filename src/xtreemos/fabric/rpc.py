@@ -483,6 +483,15 @@ class Peer:
         if self._link is not None:
             self._link.close()
 
+    def close_after(self, method: str) -> None:
+        """As `close`. If the only open call is one of `method`, it is answered first, and no further call is served."""
+        call = next(iter(self._calls.values()), None)
+        if len(self._calls) == 1 and isinstance(call, ServerCall) and call.method == method and call.task is not None:
+            self.handlers = {}
+            call.task.add_done_callback(lambda _task: self.close())
+        else:
+            self.close()
+
     # -- frames in -------------------------------------------------------------------------------------------------------
 
     def _space(self) -> memoryview:

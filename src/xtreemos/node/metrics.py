@@ -89,7 +89,7 @@ FAMILIES = {
     "xos_health_queue_size_bytes": Family("gauge", "Bound of a site's log of submissions.", _OF_SITE),
     "xos_health_stream_used_bytes": Family("gauge", "Use of a stream of durable subscriptions or objects.", (*_OF_VO, "stream")),
     "xos_health_stream_size_bytes": Family("gauge", "Bound of a stream of durable subscriptions or objects.", (*_OF_VO, "stream")),
-    "xos_health_revocations_percent": Family("gauge", "How full the list of revoked keys is."),
+    "xos_health_revocations_percent": Family("gauge", "How full the list of keys is that were used after their revocation."),
     "xos_health_authority_left_seconds": Family("gauge", "Time until the VO's authority expires."),
     "xos_health_core_backup_age_seconds": Family(
         "gauge", "Time since a core node's last backup of members and jobs, or since it joined.", (*_OF_VO, "core")

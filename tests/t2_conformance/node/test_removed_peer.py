@@ -1,4 +1,4 @@
-"""A node's own connections to a removed node that goes on listening, with real certificates."""
+"""A node's own connections to a removed node that goes on listening, with real certificates; and the connection of a logout."""
 
 import asyncio
 import contextlib
@@ -9,8 +9,9 @@ import pytest
 
 from kits.nats import free_ports
 from kits.osd import OsdGrid
-from xtreemos.errors import Unreachable
+from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.fabric import rpc
+from xtreemos.fabric.caller import Caller
 from xtreemos.node.membership import revocations
 from xtreemos.node.parts.pools import Pools
 from xtreemos.node.rss import pools
@@ -60,5 +61,33 @@ def test_connections_to_a_removed_node_end_and_only_its_successor_gets_new_ones(
             assert not bystander.is_lost
             join("n2")
             await (await pool.open("n2", "part.carry", {})).receive()
+
+    asyncio.run(story())
+
+
+def test_a_slow_logout_is_answered_before_its_connection_ends_and_nothing_else_is_served(tmp_path):
+    others = dict.fromkeys(("jobs", "availability", "core", "ssh", "seats"), MagicMock())
+    revoking, sid = revocations.Revocations(MagicMock(), **others), "a" * 32
+
+    async def story():
+        dropped, may_answer = asyncio.Event(), asyncio.Event()
+
+        async def logout(call):
+            call.peer.caller = Caller("user", "demo", "alice", sid=sid)
+            revoking._drop(MagicMock(vo="demo"), "sid", sid, Revocation(at=1, until=2), [call.peer])
+            dropped.set()
+            await may_answer.wait()
+            return {"sid": sid}
+
+        async with asyncio.timeout(30), contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback((await rpc.serve_unix(tmp_path / "s", {"cda.logout": logout, "hold": hold})).close)
+            peer = await rpc.connect_unix(tmp_path / "s")
+            call = peer.open("cda.logout")
+            await dropped.wait()
+            with pytest.raises(RemoteError, match="not offered"):
+                await peer.call("hold")
+            may_answer.set()
+            assert await call.result() == {"sid": sid}
+            await peer.lost
 
     asyncio.run(story())

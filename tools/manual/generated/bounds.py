@@ -123,6 +123,7 @@ _VOS = {
     "groups of a member": "{vo.model.GROUPS_MAX}",
     "a login session; its credentials": "{vo.model.SESSION_S_MAX}; {vo.model.CREDENTIAL_S_MAX}, renewed automatically",
     "an invitation; a join token": "{vo.model.INVITE_S}; {vo.model.JOIN_S}, or 1 hour for the token of `xos up --found`",
+    "revoked keys": "No bound. NATS refuses {vo.pki.revocation.LISTED_MAX} at once; a client with an older key is disconnected when it connects.",
     "the difference between two clocks": "{vo.model.SKEW_S}",
     "a token for transient nodes": "{vo.cda.nodes.membership.TRANSIENT_TOKEN_S_MAX}, and {vo.model.TRANSIENT_COUNT_MAX} joins",
     "the silence after which a transient node is removed": (

@@ -4,7 +4,7 @@ The restored registry knows neither the logins that began after the backup, nor 
 `ALL_LOGINS`, voids logins by their time of issue. It is *standing* from the restore until a core node serves the registry again.
 
 A NATS account can revoke by time only the tokens of all its users, and nodes and jobs are among those. So core nodes revoke the
-key of each old login that they see connected.
+key of each old login that they see connected. A site's heads do the same by `node.vo.account.RevokedClients`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.node.vo.account import LIST_S
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.cda.core.sessions import Sessions
@@ -30,8 +31,6 @@ from xtreemos.vo.registry.store import Bucket, write_revocation
 log = logging.getLogger(__name__)
 
 WHO: Final = "root"
-LIST_S: Final = 60.0
-"""The servers' connections are also listed at this interval, because the event of a connection can be lost."""
 
 
 async def bar(pub: Bucket, now: int) -> None:
@@ -66,7 +65,7 @@ async def end_known(desk: CdaContext) -> int:
 
 async def revoke_token(desk: CdaContext, token: str, ended_at: int) -> None:
     """Revoke the login of a token that a server has admitted, if it was issued at or before `ended_at`. Raises XosError."""
-    claims = jwt.decode(token)
+    claims = jwt.admitted(token)
     if LOGIN_TAG in claims.tags and claims.issued_at <= ended_at and (sid := claims.tag("sid")):
         issue = Issue(serial=desk.serial(), nats_key=claims.subject, expires_at=claims.expires_at)  # the token has no serial
         await desk.revoke(sid_key(sid), (issue,), WHO)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -20,6 +21,7 @@ from xtreemos.fabric.link import Message
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import releases
+from xtreemos.foundation.util.async_tasks import wait_and_clear
 from xtreemos.node import daemons
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig, usable_settings
@@ -31,16 +33,20 @@ from xtreemos.node.core.store import FabricStore
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.renewing import renew
 from xtreemos.node.vo import authority, backups, joining
+from xtreemos.node.vo.account import RevokedClients
 from xtreemos.node.vo.other_vos import OtherVos
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.node.vo.web import Web
 from xtreemos.vo.pki.authority_keys import load_grid
+from xtreemos.vo.pki.revocation import is_revocation, nats_revocations
+from xtreemos.vo.pki.topic_permissions import account_key
 from xtreemos.vo.records.grid_file import VoEntry
 from xtreemos.vo.records.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
 ACCOUNT_LOOK_S = 30.0
+REVOCATIONS_BATCH_S = 1.0
 CDA_METHODS = (
     "challenge", "login", "renew", "logout", "whoami", "sessions", "revoke_session", "invite", "accept", "set_password", "members",
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
@@ -150,6 +156,7 @@ class CoreService(Component):
         node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
         node.spawn(guarding.keep_for_ever(runtime), f"reply guard {runtime.vo}")
         node.spawn(old_logins.disconnect_for_ever(runtime, self.system), f"old logins {runtime.vo}")
+        node.spawn(_disconnect_revoked(runtime, self.system), f"revoked clients {runtime.vo}")
         node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
         node.spawn(transient_nodes.remove_silent_for_ever(runtime), f"transient nodes {runtime.vo}")
 
@@ -202,6 +209,37 @@ class CoreService(Component):
             grows = growing.is_due(self._node.config, runtime, name)
             told["core"] = joining.core_parcel(self.grid, name, tuple(facts["addresses"]), place, grows=grows)
         return told
+
+
+async def _disconnect_revoked(runtime: VoRuntime, system: SystemAccount) -> None:
+    """Keep the clients off the fabric whose revoked keys have no room in the VO's accounts."""
+    desk, changed, due = (await runtime.wait_cda()).desk, asyncio.Event(), asyncio.Event()
+    accounts = runtime.issued.trust.document.nats_account, account_key(desk.keys.secrets).public
+    clients = RevokedClients(system, accounts, desk.account_list, due)
+
+    def hear(key: str, _value: bytes | None) -> None:
+        if is_revocation(key):
+            changed.set()
+
+    async def publish_when_due() -> None:
+        while not runtime.is_out:
+            await wait_and_clear(due, None)
+            try:
+                await desk.republish_account()
+            except XosError as error:
+                log.info("VO %s: clients with revoked keys are not disconnected yet: %s", runtime.vo, error)
+                due.set()
+                await asyncio.sleep(1.0)
+
+    runtime.watchers.add(hear)
+    await runtime.synced.wait()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(clients.run())
+        tasks.create_task(publish_when_due())
+        while True:
+            clients.update(nats_revocations(runtime.revocation_records().values(), int(time.time())))
+            await asyncio.sleep(REVOCATIONS_BATCH_S)
+            await wait_and_clear(changed, None)
 
 
 async def _ping(_call: ServerCall) -> Any:

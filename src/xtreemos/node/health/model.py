@@ -22,7 +22,7 @@ AREA_PROBLEMS: Final[dict[Area, str]] = {
         "The only core node has had no backup in a repository for two days. "
         "A nightly backup has failed. The disk of a repository in a folder is 80% full."
     ),
-    "stores": "A node's disk or audit log, the list of revoked keys, or a stream of topics or objects is filling up.",
+    "stores": "A node's disk or audit log, the list of revoked keys in use, or a stream of topics or objects is filling up.",
 }
 """The problems of each area, for the manual."""
 Severity = Literal["warn", "unknown", "fail"]
@@ -51,7 +51,7 @@ class SiteState(msgspec.Struct, frozen=True, kw_only=True):
     streams: dict[str, tuple[Count, Annotated[int, msgspec.Meta(ge=1)]]] = {}
     """(used bytes, bound) of each stream that has a bound."""
     revocations_percent: Count = 0
-    """The revoked keys are listed in the VO's account, which is one value of a bucket. This is how full that value is."""
+    """The VO's account lists the keys that were used after their revocation. This is how full that list is."""
     backups: list[NightlyBackup] = []
 
 

@@ -16,7 +16,6 @@ import msgspec
 from xtreemos.aem.discovery.asking import ask_up
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
-from xtreemos.fabric.kv import VALUE_BYTES_MAX
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.fabric.stream import stream_names
 from xtreemos.foundation.util.async_tasks import side_by_side
@@ -237,7 +236,6 @@ async def _site_state(runtime: VoRuntime) -> SiteState | None:
     names = await stream_names(runtime.fabric)
     fills = zip(names, await side_by_side(runtime.port.fill, names), strict=True)
     plans = await runtime.backup_schedule.rows() if runtime.backup_schedule else []
-    account = await runtime.cda.desk.registry.account.get("jwt") if runtime.cda else None
     reporting = {facts["node"]: troubles.in_facts(facts) for facts in known if facts["node"] in up}
     return SiteState(
         up=reporting,
@@ -245,6 +243,6 @@ async def _site_state(runtime: VoRuntime) -> SiteState | None:
         unfinished_jobs=counts["live"],
         queued_jobs=counts["queued"],
         streams={name: (fill.used_bytes, fill.bytes_max) for name, fill in fills if fill.bytes_max > 0},
-        revocations_percent=100 * len(account.record.to_bytes()) // VALUE_BYTES_MAX if account else 0,
+        revocations_percent=runtime.cda.desk.account_list.used_percent(int(time.time())) if runtime.cda else 0,
         backups=[NightlyBackup(has_failed=bool(row["error"]), disk_percent=row["disk_percent"]) for row in plans],
     )

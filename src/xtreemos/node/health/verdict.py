@@ -221,8 +221,8 @@ class _Verdict:
             return ""
         self._figure("revocations_percent", core.revocations_percent)
         if core.revocations_percent >= STREAM_PERCENT:
-            text = f"the list of revoked keys is {core.revocations_percent}% full; each logout stays in it for up to 12 h"
-            self._add("stores", "warn", text, "let scripts reuse their logins; `xos vo audit --what cda.logout` names them")
+            text = f"clients keep connecting with revoked keys, whose list is {core.revocations_percent}% full"
+            self._add("stores", "warn", text, "`xos vo renew --new-keys` voids those keys, and ends all logins")
         streams = core.streams
         for stream in sorted(streams.keys() - {subjects.SUBMIT_STREAM}):
             self._figure("stream_used_bytes", streams[stream][0], stream=stream)

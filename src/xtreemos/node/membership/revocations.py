@@ -67,7 +67,7 @@ class Revocations:
         connected = node.peers()  # whoever comes later is judged at the door
         if kind == "node":  # data also comes in on the connections that we have made
             connected += [peer for pool in runtime.pools for peer in pool.peers()]
-        asyncio.get_running_loop().call_later(LAST_WORDS_S, self._drop, runtime.vo, kind, name, record, connected)
+        asyncio.get_running_loop().call_later(LAST_WORDS_S, self._drop, runtime, kind, name, record, connected)
 
     def _drop_logins(self, runtime: VoRuntime, record: Revocation) -> None:
         """A foreground job ends with its connection."""
@@ -98,16 +98,21 @@ class Revocations:
         config = await despite_outages(lambda: despite_full_disk(leave, "leaving the fabric"), "leaving the fabric")
         node.take_config(config)
 
-    def _drop(self, vo: str, kind: str, name: str, record: Revocation, connected: list[Peer]) -> None:
+    def _drop(self, runtime: VoRuntime, kind: str, name: str, record: Revocation, connected: list[Peer]) -> None:
         """End the connections of a revoked credential; those of later ones of a user who was restored stay."""
-        until = math.inf if kind == "sid" or record.standing else record.at + 1
+        vo, until = runtime.vo, math.inf if kind == "sid" or record.standing else record.at + 1
         self._ssh.revoked(vo, kind, name, until)
         if kind == "user":
             self._node.spawn(self._seats.revoked(vo, name, until), f"{name} gets up")
         for peer in connected:
             caller = peer.caller
-            if kind != "sid" and not record.standing and record.at < self._began_at and caller.serial not in record.serials:
+            if (
+                kind != "sid"
+                and not record.standing
+                and record.at < self._began_at
+                and not runtime.revoked.has_serial(caller.serial)
+            ):
                 continue
             if caller.vo == vo and name == (caller.sid if kind == "sid" else caller.name) and kind in ("sid", caller.kind):
                 log.info("revoked: connection of %s ends", peer.caller)
-                peer.close()
+                peer.close_after("cda.remove_node" if caller.kind == "node" else "cda.logout")  # it may be the cause

@@ -36,13 +36,14 @@ from xtreemos.node.files.servers import replace_signing_keys
 from xtreemos.node.renewing import renew
 from xtreemos.node.sites import backups, server
 from xtreemos.node.vo import registry_copy
+from xtreemos.node.vo.account import RevokedClients
 from xtreemos.node.vo.head_files import HeadFiles, HeadRecord
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.node.vo.site_fabric import connect_as_head
 from xtreemos.vo.cda.settings.topic_tokens import named_in
 from xtreemos.vo.client.site_calls import connect_head
-from xtreemos.vo.model import Revocation
-from xtreemos.vo.pki.revocation import is_revocation, subject_key
+from xtreemos.vo.model import SKEW_S
+from xtreemos.vo.pki.revocation import ALL_LOGINS, AccountList, is_revocation, subject_key
 from xtreemos.vo.pki.site_keys import SiteKeys, TopicTerms
 from xtreemos.vo.records.grid_file import SiteEntry
 
@@ -297,26 +298,32 @@ class Head:
 
     async def _push_for_ever(self, system: SystemAccount, keys: SiteKeys) -> None:
         """Keep the site's accounts in step with the VO's revocations, issuing keys, rules and members."""
-        runtime, changed = self._runtime, asyncio.Event()
+        runtime, changed, listed, derived = self._runtime, asyncio.Event(), AccountList(), dict[int, str]()
+        clients = RevokedClients(system, (keys.account, keys.topics_account), listed, changed)
 
         def hear(key: str, _value: bytes | None) -> None:
             if is_revocation(key) or key in ("trust.vo", "rules.vo") or key.startswith("user."):
                 changed.set()
 
         async def push() -> None:
-            revocations = [Revocation.from_bytes(value) for key, value in runtime.public.items() if is_revocation(key)]
-            roles = runtime.issued.trust.document.nats_roles
-            await system.push_account(await asyncio.to_thread(keys.account_token, roles, revocations, int(time.time())))
+            records, now = runtime.revocation_records(), int(time.time())
+            void = await asyncio.to_thread(keys.void_keys, records.values(), now, derived)
+            # A site's token is dated like the start of its certificate, which is backdated.
+            clients.update(void, logins_ended_at=records[ALL_LOGINS].at - SKEW_S if ALL_LOGINS in records else 0)
+            void = listed.select(void, now)
+            await system.push_account(keys.account_token(runtime.issued.trust.document.nats_roles, void, now))
             terms = topic_terms(runtime)
-            await system.push_account(await asyncio.to_thread(keys.topics_account_token, terms, revocations, int(time.time())))
+            await system.push_account(keys.topics_account_token(terms, void, now))
             self.topic_terms = terms
 
         runtime.watchers.add(hear)
         try:
-            while True:
-                await self._patiently("revocations", push)
-                self.serves = keys.keys_at == self.keys_at
-                await wait_and_clear(changed, PUSH_S)
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(clients.run())
+                while True:
+                    await self._patiently("revocations", push)
+                    self.serves = keys.keys_at == self.keys_at
+                    await wait_and_clear(changed, PUSH_S)
         finally:
             runtime.watchers.discard(hear)
 

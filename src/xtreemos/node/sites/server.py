@@ -23,7 +23,7 @@ from xtreemos.vo.pki.site_keys import SiteKeys
 @functools.lru_cache(1)
 def _first_account(keys: SiteKeys) -> dict[str, str]:
     """The token is older than any that a head pushes, so it never takes the place of one with revocations."""
-    return {keys.account: keys.account_token({}, (), 1)}
+    return {keys.account: keys.account_token({}, {}, 1)}
 
 
 def describe(paths: NodePaths, config: NodeConfig, files: HeadFiles, record: HeadRecord) -> ServerConfig:

@@ -1,17 +1,33 @@
-"""The NATS account of a VO, as a core node makes it with the operator's key and brings it to the fabric's servers."""
+"""The NATS account of a VO, as a core node makes it with the operator's key and brings it to the fabric's servers.
+
+`RevokedClients` enforces the revocations that an account does not list, at the core's fabric and at a site's.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, Never
 
+from xtreemos.errors import XosError
 from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.node.config import node_of
-from xtreemos.vo.model import TopicLinks
+from xtreemos.vo.model import CREDENTIAL_S_MAX, SKEW_S, TopicLinks
 from xtreemos.vo.pki.authority_keys import GridSecrets
+from xtreemos.vo.pki.credentials import LOGIN_TAG
+from xtreemos.vo.pki.revocation import LISTED_MAX, AccountList
 from xtreemos.vo.records import topic_links
 from xtreemos.vo.records.document import Trust
+
+log = logging.getLogger(__name__)
+
+LIST_S: Final = 60.0
+"""The servers' connections are also listed at this interval, because the event of a connection can be lost."""
 
 
 class VoAccount:
@@ -73,3 +89,83 @@ def mint_vo_account(trust: Trust, grid: GridSecrets, revocations: Mapping[str, i
         exports=subjects.log_exports(),
         mappings=subjects.guard_mappings() if guarded else None,
     )
+
+
+class _Client(NamedTuple):
+    key: str
+    issued_at: int
+    expires_at: int
+    is_login: bool
+
+
+class RevokedClients:
+    """Finds the clients of `accounts` whose tokens are revoked, notes their keys in `listed`, and sets `due`.
+
+    The owner publishes the accounts whenever `due` is set, which disconnects those clients. The servers are watched only while the
+    accounts cannot list every revoked key.
+    """
+
+    def __init__(self, system: SystemAccount, accounts: Sequence[str], listed: AccountList, due: asyncio.Event) -> None:
+        self._system = system
+        self._accounts = accounts
+        self._listed = listed
+        self._due = due
+        self._void: dict[str, int] = {}
+        self._logins_ended_at = 0
+        self._is_needed = asyncio.Event()
+        self._clients: dict[str, _Client] = {}
+        """By their tokens. Those that have left since the last listing are still among them."""
+
+    def update(self, void: dict[str, int], *, logins_ended_at: int = 0) -> None:
+        """Take the present `nats_revocations`. The tokens of logins that are dated up to `logins_ended_at` are revoked, too."""
+        self._void, self._logins_ended_at, now = void, logins_ended_at, int(time.time())
+        if len(void) <= LISTED_MAX and now >= logins_ended_at + CREDENTIAL_S_MAX + SKEW_S:
+            self._is_needed.clear()
+            return
+        if not self._is_needed.is_set():
+            self._is_needed.set()
+            self._due.set()  # an earlier release has failed to publish so many keys
+        listed = self._listed.select(void, now)
+        for client in self._clients.values():
+            if client.key not in listed and now < client.expires_at:
+                self._judge(client)
+
+    async def run(self) -> Never:
+        """Watch the servers whenever that is needed, until cancelled."""
+        while True:
+            await self._is_needed.wait()
+            try:
+                await self._watch()
+            except XosError as error:
+                log.info("clients with revoked keys are not looked for yet: %s", error)
+                await asyncio.sleep(1.0)
+
+    async def _watch(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._clients.clear)
+            for account in self._accounts:
+                stack.push_async_callback((await self._system.hear_admitted(account, self._hear)).close)
+            while self._is_needed.is_set():
+                await self._list_clients()
+                await asyncio.sleep(LIST_S)
+
+    async def _list_clients(self) -> None:
+        gone = set(self._clients)
+        for account in self._accounts:
+            for token in await self._system.connected(account):
+                gone.discard(token)
+                await self._hear(token)
+                await asyncio.sleep(0)  # there may be thousands, and the daemon has other work
+        for token in gone:
+            del self._clients[token]
+
+    async def _hear(self, token: str) -> None:
+        if token not in self._clients:
+            claims = jwt.admitted(token)
+            self._clients[token] = _Client(claims.subject, claims.issued_at, claims.expires_at, LOGIN_TAG in claims.tags)
+        self._judge(self._clients[token])
+
+    def _judge(self, client: _Client) -> None:
+        if client.key in self._void or (client.is_login and client.issued_at <= self._logins_ended_at):
+            self._listed.note_use(client.key, self._void.get(client.key, client.expires_at))
+            self._due.set()

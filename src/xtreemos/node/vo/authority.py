@@ -97,6 +97,7 @@ async def replace_keys(runtime: VoRuntime, root: RootKey) -> None:
     await _go_by(runtime, rotate_issuing(runtime.secrets, root, int(time.time())))
     while True:
         try:
+            await cda.desk.registry.void_topics(cda.desk.now())  # the key that signs those tokens stays
             await cda.desk.publish_account()
             break
         except XosError as error:  # the servers drop this node's own connection, too: it comes back with the new keys

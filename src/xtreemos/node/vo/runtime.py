@@ -852,6 +852,10 @@ class VoRuntime:
         held = self.public.get("closing.vo")
         return None if held is None else Closing.from_bytes(held)
 
+    def revocation_records(self) -> dict[str, Revocation]:
+        """Return the revocations in `public`, by key. `revoked` follows them a moment after the `watchers`."""
+        return {key: Revocation.from_bytes(value) for key, value in self.public.items() if is_revocation(key)}
+
     def settings(self) -> JobSettings:
         """Return what the VO's administrators have set for all its jobs."""
         return _settings_in(self.public.get("settings.vo"))

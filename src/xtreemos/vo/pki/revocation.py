@@ -7,8 +7,9 @@ was suspended and comes back gets new credentials, the old ones stay void.
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -24,6 +25,12 @@ ALL_LOGINS: Final = f"{_PREFIX}sid.all"
 """The key that voids every login, but no detached job, that was issued at or before its time. Releases before 0.6 ignore it."""
 REMOVALS_MAX: Final = 1000
 """An agent is told of so many removed nodes."""
+LISTED_MAX: Final = 3000
+"""The revoked keys in one NATS account. The registry stores the account as one value, which has room for about 3,300."""
+USED_MAX: Final = 2000
+"""The part of LISTED_MAX that keys can take which were used after their revocation."""
+RECORD_KEYS_MAX: Final = 256
+"""The keys in one record, which is one value of the registry."""
 
 
 def is_revocation(key: str) -> bool:
@@ -54,16 +61,45 @@ def subject_key(kind: SubjectKind, name: str) -> str:
 def widen(known: Revocation, new: Revocation) -> Revocation:
     """Join two revocations of one key: whatever either withdraws is withdrawn; the later one says whether it stands."""
     latest = new.at >= known.at
+    until = new.until if latest and known.standing else max(known.until, new.until)
+    keys_until = max(_keys_end(known), _keys_end(new))
     return Revocation(
         at=max(known.at, new.at),
-        until=new.until if latest and known.standing else max(known.until, new.until),
+        until=until,
         standing=new.standing if latest else known.standing,
         jobs=known.jobs or new.jobs,
         who=new.who,
         serials=tuple(sorted({*known.serials, *new.serials})),
         nats_keys=tuple(sorted({*known.nats_keys, *new.nats_keys})),
-        keys_until=max(known.keys_until, new.keys_until) if known.keys_until and new.keys_until else 0,
+        keys_until=keys_until if keys_until < until else 0,
     )
+
+
+def _keys_end(record: Revocation) -> int:
+    return (record.keys_until or record.until) if record.serials or record.nats_keys else 0
+
+
+def bounded(known: Revocation | None, new: Revocation) -> Revocation:
+    """Return the part of `new` that is stored under its own key. Only the first revocation with keys stores any there.
+
+    Otherwise the record of a node's name that is used again and again, or of a login with many jobs, would outgrow its value.
+    """
+    room = 0 if known is not None and _keys_end(known) else RECORD_KEYS_MAX
+    return msgspec.structs.replace(new, serials=new.serials[:room], nats_keys=new.nats_keys[:room])
+
+
+def continuations(stored: Revocation, new: Revocation) -> dict[str, Revocation]:
+    """Return records, by their registry keys, for the serials and NATS keys of `new` that `stored` lacks.
+
+    Their session ids belong to no session. All releases refuse the serials and NATS keys of any record.
+    """
+    serials, nats_keys = sorted({*new.serials} - {*stored.serials}), sorted({*new.nats_keys} - {*stored.nats_keys})
+    found = {}
+    for start in range(0, max(len(serials), len(nats_keys)), RECORD_KEYS_MAX):
+        part = slice(start, start + RECORD_KEYS_MAX)
+        record = msgspec.structs.replace(new, jobs=False, serials=tuple(serials[part]), nats_keys=tuple(nats_keys[part]))
+        found[sid_key(hashlib.sha256(msgspec.msgpack.encode((record.serials, record.nats_keys))).hexdigest()[:32])] = record
+    return found
 
 
 class RevocationSet:
@@ -107,6 +143,10 @@ class RevocationSet:
         kind: SubjectKind = "node" if caller.kind in ("node", "personal") else "user"
         outlives = caller.has_role(OUTLIVES)
         return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind, outlives=outlives)
+
+    def has_serial(self, serial: int) -> bool:
+        """Tell whether any record names a certificate's serial."""
+        return serial in self._serials
 
     def is_revoked(self, sid: str, name: str, issued_at: int, kind: SubjectKind = "user", *, outlives: bool = False) -> bool:
         """Tell whether a credential of session `sid`, issued to `name` at `issued_at`, has been withdrawn. `outlives`: it is a detached job's."""
@@ -159,15 +199,56 @@ class RevocationSet:
         return len(self._by_key)
 
 
-def nats_revocations(records: Iterable[Revocation], now: int) -> dict[str, int]:
-    """What goes into the account JWT: NATS user key -> time; only of credentials that could still be valid.
+def nats_revocations(
+    records: Iterable[Revocation], now: int, keys_of: Callable[[Revocation], Iterable[str]] = lambda record: record.nats_keys
+) -> dict[str, int]:
+    """Return the revoked NATS user keys that could still be valid, each with its time for an account JWT; the latest revocation last.
 
     A server refuses the tokens that were issued up to that time, so it is when the keys expire, and not `at`. A token can be dated after
     its revocation: by `Registry.first_valid`, or by a core node whose clock is ahead. No key is used for a second credential.
     """
     found: dict[str, int] = {}
-    for record in records:
-        if now < (expired_at := record.keys_until or record.until):
-            for key in record.nats_keys:
+    for record in sorted(records, key=lambda one: (one.at, one.serials)):
+        if now < (expired_at := _keys_end(record)):
+            for key in keys_of(record):
                 found[key] = max(expired_at, found.get(key, 0))
     return found
+
+
+class AccountList:
+    """Selects the revoked keys that a NATS account lists. The account is one message, and so has room for LISTED_MAX keys.
+
+    The keys that clients have used after their revocation come first, and the latest revocations fill the rest. A server admits an
+    omitted key, but reports the connection, and `node.vo.account.RevokedClients` then has the key listed.
+
+    NATS can also void all tokens up to a time. That would lock out the nodes and logins of earlier releases, which fetch no new token.
+    """
+
+    def __init__(self) -> None:
+        self._used: dict[str, int] = {}
+
+    def note_use(self, key: str, until: int) -> None:
+        """List a key until its tokens have expired. Beyond USED_MAX, the key with the oldest use loses this priority."""
+        self._used[key] = max(until, self._used.pop(key, 0))
+        if len(self._used) > USED_MAX:
+            del self._used[next(iter(self._used))]
+
+    def forget_uses(self) -> None:
+        """Drop all priorities, since the keys that signed the tokens were replaced."""
+        self._used.clear()
+
+    def _used_at(self, now: int) -> dict[str, int]:
+        return {key: until for key, until in self._used.items() if now < until}
+
+    def used_percent(self, now: int) -> int:
+        """Return how much of USED_MAX is taken."""
+        return 100 * len(self._used_at(now)) // USED_MAX
+
+    def select(self, void: dict[str, int], now: int) -> dict[str, int]:
+        """Return the account's list. `void` is the result of `nats_revocations`."""
+        listed = self._used_at(now)
+        for key, until in reversed(void.items()):
+            if len(listed) == LISTED_MAX:
+                break
+            listed[key] = max(until, listed.get(key, 0))
+        return listed

@@ -10,18 +10,20 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from xtreemos.fabric import jwt, subjects
-from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.caller import OUTLIVES, Caller
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.vo.model import CREDENTIAL_S_MAX, Record, Revocation
 from xtreemos.vo.pki.authority_keys import GridSecrets, found_grid
+from xtreemos.vo.pki.credentials import LOGIN_TAG
+from xtreemos.vo.pki.revocation import nats_revocations
 from xtreemos.vo.pki.topic_permissions import ANOTHER, at_sites, restrictions
 
 CLIENT_ROLES: Final = ("member", "node")
@@ -37,6 +39,10 @@ def grid_name(site_id: str) -> str:
 def inbox_id(secret: bytes) -> str:
     """Return the id of a member's inbox. Only the holder of the secret gets a token that reads it."""
     return hashlib.sha256(secret).hexdigest()[:32]
+
+
+def _login_tags(caller: Caller) -> list[str]:
+    return [LOGIN_TAG] if caller.kind == "user" and not caller.has_role(OUTLIVES) else []
 
 
 class TopicTerms(NamedTuple):
@@ -90,11 +96,8 @@ class SiteKeys(Record, frozen=True, kw_only=True):
         """The public key of the account that has the site's streams."""
         return self.first_account or self._derived(KeyKind.ACCOUNT, "account").public
 
-    def account_token(self, roles: Roles, revocations: Iterable[Revocation], now: int) -> str:
-        """Make the account's JWT. Without `roles` it admits only heads.
-
-        A key is void up to the end of its certificate: a head that was cut off may have issued a token after the revocation.
-        """
+    def account_token(self, roles: Roles, void: Mapping[str, int], now: int) -> str:
+        """Make the account's JWT, which lists the keys `void`. Without `roles` it admits only heads."""
         names = ("service", *(CLIENT_ROLES if roles else ()))
         return jwt.mint_account(
             KeyPair.from_seed(self.grid.signing_seed),
@@ -106,22 +109,29 @@ class SiteKeys(Record, frozen=True, kw_only=True):
             ],
             limits=jwt.AccountLimits(),
             mappings=subjects.guard_mappings(),
-            revocations=self._void_keys(revocations, now),
+            revocations=void,
         )
 
-    def _void_keys(self, revocations: Iterable[Revocation], now: int) -> dict[str, int]:
-        ends = {serial: end for one in revocations if now < (end := one.keys_until or one.until) for serial in one.serials}
-        return {self._client_key(serial).public: end for serial, end in ends.items()}
+    def void_keys(self, revocations: Collection[Revocation], now: int, derived: dict[int, str]) -> dict[str, int]:
+        """Return the `nats_revocations` of this site. `derived` caches the keys by their serials from one call to the next.
 
-    def topics_account_token(self, terms: TopicTerms, revocations: Iterable[Revocation], now: int) -> str:
+        A key is void up to the end of its certificate: a head that was cut off may have issued a token after the revocation.
+        """
+        serials = {serial for one in revocations for serial in one.serials}
+        for serial in derived.keys() - serials:
+            del derived[serial]
+        derived.update({serial: self._client_key(serial).public for serial in serials - derived.keys()})
+        return nats_revocations(revocations, now, lambda one: [derived[serial] for serial in one.serials])
+
+    def topics_account_token(self, terms: TopicTerms, void: Mapping[str, int], now: int) -> str:
         """Make the JWT of the account of the site's topics. It stores nothing, and shares nothing with another account."""
         return jwt.mint_account(
             KeyPair.from_seed(self.grid.signing_seed),
-            account=self._topics_account,
+            account=self.topics_account,
             name=f"{self.grid.name} topics",
             now=now,
             scopes=[jwt.Scope(self._topics_key(terms).public, "topics", at_sites(terms.named))],
-            revocations=self._void_keys(revocations, now),
+            revocations=void,
         )
 
     def for_topics(self, caller: Caller, user: str, terms: TopicTerms, *, now: int, expires_at: int) -> Credentials:
@@ -129,17 +139,18 @@ class SiteKeys(Record, frozen=True, kw_only=True):
         key, tags = self._client_key(caller.serial), restrictions(terms.named, lambda word: word == ANOTHER)
         token = jwt.mint_user(
             self._topics_key(terms),
-            account=self._topics_account,
+            account=self.topics_account,
             user=key.public,
             name=user,
             now=now,
             expires_at=expires_at,
-            tags=tags,
+            tags=[*tags, *_login_tags(caller)],
         )
         return Credentials(token, key)
 
     @property
-    def _topics_account(self) -> str:
+    def topics_account(self) -> str:
+        """The public key of the account of the site's topics."""
         return self._derived(KeyKind.ACCOUNT, "topics").public
 
     def _topics_key(self, terms: TopicTerms) -> KeyPair:
@@ -161,6 +172,6 @@ class SiteKeys(Record, frozen=True, kw_only=True):
             name=caller.name,
             now=now,
             expires_at=expires_at,
-            tags=[f"sid:{inbox_id(inbox_secret)}"],
+            tags=[f"sid:{inbox_id(inbox_secret)}", *_login_tags(caller)],
         )
         return Credentials(token, key)

@@ -54,7 +54,7 @@ from xtreemos.vo.model import (
     User,
     VoImages,
 )
-from xtreemos.vo.pki.revocation import ALL_LOGINS, SubjectKind, sid_key, subject_key, widen
+from xtreemos.vo.pki.revocation import ALL_LOGINS, SubjectKind, bounded, continuations, sid_key, subject_key, widen
 from xtreemos.vo.records import checkpoint_signers
 from xtreemos.vo.records.sites import Site
 
@@ -227,12 +227,19 @@ class ServerPlace(msgspec.Struct, frozen=True):
 
 async def write_revocation(pub: Bucket, key: str, revocation: Revocation, now: int) -> None:
     """See `Registry.revoke`. A restore has the public bucket before it has the other one."""
+    stored = await _widen_record(pub, key, revocation, now)
+    for further_key, record in continuations(stored, revocation).items():
+        await _widen_record(pub, further_key, record, now)
+
+
+async def _widen_record(pub: Bucket, key: str, revocation: Revocation, now: int) -> Revocation:
     prefix, _dot, name = key.rpartition(".")
 
     def decide(old: Revocation | None) -> Revocation:
-        return widen(old, msgspec.structs.replace(revocation, at=max(revocation.at, old.at + 1))) if old else revocation
+        new = bounded(old, revocation)
+        return widen(old, msgspec.structs.replace(new, at=max(new.at, old.at + 1))) if old else new
 
-    await RecordTable(pub, prefix, Revocation).change(
+    return await RecordTable(pub, prefix, Revocation).change(
         name, decide, ttl_s=None if revocation.standing else lambda new: max(1, new.until - now)
     )
 
@@ -279,6 +286,8 @@ class Registry:
         self.trust = RecordTable(pub, "trust", SignedDocument)
         self.closing = RecordTable(pub, "closing", Closing)
         self.erased = RecordTable(pub, "erased", Erased)
+        self.revoked = RecordTable(pub, "revoked", Revocation, is_nested=True)
+        """Of sessions, users and nodes. Write them by `revoke`."""
         self._vo = vo
         self._pub = pub
 
@@ -388,13 +397,6 @@ class Registry:
     async def revoke(self, key: str, revocation: Revocation, now: int) -> None:
         """Withdraw: write `revoked....`, joined with what stands there; only ever widens, and is later than what stood there."""
         await write_revocation(self._pub, key, revocation, now)
-
-    async def revocations(self) -> list[Revocation]:
-        """Every revocation that is kept, of sessions, users and nodes."""
-        found: list[Revocation] = []
-        for kind in ("sid", "user", "node"):
-            found += await RecordTable(self._pub, f"revoked.{kind}", Revocation).all()
-        return found
 
     async def is_revoked(self, sid: str, user: str, issued_at: int) -> bool:
         """Ask the registry itself (not a watch), for renewals."""

@@ -51,8 +51,8 @@ UNHELD_KEY: Final = "unheld"
 """No record of the bucket: the value is a node whose object server is not followed any more."""
 EVICTED_KEY: Final = "evicted"
 """As UNHELD_KEY, for a node that the watcher has not dropped. It names the node again at its next use."""
-_LARGE_TABLES = {"osd": "osds", "nodesite": "node_sites"}
-"""The kinds of keys that exist for each node, and the one field of `State` that each changes."""
+_LARGE_TABLES = {"osd": "osds", "nodesite": "node_sites", "revoked": "revoked"}
+"""The kinds of keys that exist for each node or revocation, and the one field of `State` that each changes."""
 
 
 class NodeDirectory:

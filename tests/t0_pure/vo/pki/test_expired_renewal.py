@@ -141,7 +141,7 @@ def test_a_lasting_ticket_is_a_logins_for_25_hours_and_ends_with_the_logout(worl
             with pytest.raises(BadCredential, match="expired"):
                 verify(signer, NIGHT_S, **how)
         await client(world, world.caller(login.credentials)).call("logout")
-        revoked.apply(sid_key(login.credentials.sid), *await world.registry.revocations())
+        revoked.apply(sid_key(login.credentials.sid), *await world.registry.revoked.all())
         with pytest.raises(Revoked):
             verify(login, 12 * 3600 + AWAY_TICKET_S - 2, signed_s=12 * 3600 - 1)
 
@@ -152,7 +152,7 @@ def test_the_fabric_lists_the_key_of_a_logout_only_until_that_key_expires(world)
     async def scene():
         made = (await logged_in(world)).credentials
         await client(world, world.caller(made)).call("logout")
-        records = await world.registry.revocations()
+        records = await world.registry.revoked.all()
         return [len(nats_revocations(records, at)) for at in (made.expires_at - 1, made.expires_at)]
 
     assert run(scene()) == [1, 0]

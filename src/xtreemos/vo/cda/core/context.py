@@ -6,7 +6,6 @@ The context holds the keys, the registry and the clock. It also revokes credenti
 from __future__ import annotations
 
 import asyncio
-import functools
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from xtreemos.fabric.caller import Caller, CallerKind
+from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.jwt import Claims
 from xtreemos.vo.cda.core.passwords import Attempts, Passwords
 from xtreemos.vo.errors import ProviderFailed, TooManyAttempts
@@ -35,7 +35,7 @@ from xtreemos.vo.model import (
 )
 from xtreemos.vo.pki.authority_keys import IssuingKeys
 from xtreemos.vo.pki.credentials import Issuer
-from xtreemos.vo.pki.revocation import nats_revocations, subject_key
+from xtreemos.vo.pki.revocation import AccountList, nats_revocations, subject_key
 from xtreemos.vo.pki.tokens import Token
 from xtreemos.vo.pki.topic_permissions import account_key
 from xtreemos.vo.registry.record_cache import RecordCache
@@ -129,12 +129,16 @@ class CdaContext:
         self.mail_queued = asyncio.Event()
         self.end_dates = RecordCache(self.registry.end_dates, self.clock)
         self.budgets = RecordCache(self.registry.budgets, self.clock)
+        self._revoked = RecordCache(self.registry.revoked, self.clock)
+        self.account_list = AccountList()
         self._guard_shown: bool | None = None
         self._topics_shown: TopicLinks | None = None
         """What we have brought to the servers of the account of the topics. Before that they may have lost it, or never had it."""
 
     def take_keys(self, keys: IssuingKeys) -> None:
         """Issue by these from now on: the VO has a new document."""
+        if keys.secrets.nats_roles != self.keys.secrets.nats_roles:
+            self.account_list.forget_uses()
         self.keys, self.issuer = keys, Issuer(keys)
 
     def go_by(self, endpoints: list[str]) -> None:
@@ -196,7 +200,7 @@ class CdaContext:
                 who=who,
                 serials=tuple(sorted(issue.serial for issue in live)),
                 nats_keys=tuple(sorted(issue.nats_key for issue in live)),
-                keys_until=expired_at if tickets and not jobs else 0,  # the account's JWT must fit into one message
+                keys_until=expired_at if tickets and not jobs else 0,  # expired keys need no room in the account
             ),
             now,
         )
@@ -213,18 +217,33 @@ class CdaContext:
         await self._publish_own(guarded=None)
         await self.publish_topics()
 
+    async def republish_account(self) -> None:
+        """As `publish_account`, unless the VO has a newer document: replaced issuing keys must not return into the account."""
+        held = await self.registry.account.get("jwt")
+        if held is None or held.record.version <= self.keys.trust.document.version:
+            await self.publish_account()
+
+    async def _listed_keys(self) -> dict[str, int]:
+        await self._revoked.refresh()
+        return self.account_list.select(nats_revocations(self._revoked.records.values(), self.now()), self.now())
+
     async def _publish_own(self, *, guarded: bool | None) -> None:
         """Decide the VO's account JWT and publish it. With `guarded` None the reply guard stays as it is.
 
         Two CDAs may do so at once: the JWT is decided by compare-and-set in the registry, and whoever published looks again
         whether his was the last; so the newest one is always published after every older one.
         """
-        account = self.account
+        account, shelf = self.account, self.registry.account
         while account is not None:
-            wanted = nats_revocations(await self.registry.revocations(), self.now())
-            state = await self.registry.account.change("jwt", functools.partial(self._minted, account, wanted, guarded=guarded))
+            held = await shelf.get("jwt")  # before the revocations, so that an older list never replaces a newer one
+            state = self._minted(account, await self._listed_keys(), held.record if held else None, guarded=guarded)
+            try:
+                if held is None or state != held.record:
+                    await (shelf.replace("jwt", held, state) if held else shelf.create("jwt", state))
+            except (KeyExists, RevisionMismatch):
+                continue
             await account.publish(state.jwt)
-            latest = await self.registry.account.get("jwt")
+            latest = await shelf.get("jwt")
             if latest and latest.record.jwt == state.jwt:
                 self._guard_shown = state.guarded
                 break
@@ -281,7 +300,7 @@ class CdaContext:
 
     async def _void_for_topics(self) -> dict[str, int]:
         void_at = await self.registry.topics_void_at()
-        return nats_revocations(await self.registry.revocations(), self.now()) | ({"*": void_at} if void_at else {})
+        return await self._listed_keys() | ({"*": void_at} if void_at else {})
 
     async def void_topics(self) -> None:
         """It was changed who may do what: everybody needs a new token for topics, and the links by old ones end."""

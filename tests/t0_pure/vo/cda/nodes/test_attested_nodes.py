@@ -54,7 +54,7 @@ def test_the_invitation_gives_the_values_and_a_change_reaches_the_registry_and_t
         assert answer == {"node": "n1", "site": "s2", "owner": "uni-a", "labels": ()}
         after = await published(world)
         assert (after.attested, after.ssh_host_key) == (Attested(site="s2", owner="uni-a"), before.ssh_host_key)
-        assert await world.registry.revocations() == [], "a revocation would end the node's jobs"
+        assert await world.registry.revoked.all() == [], "a revocation would end the node's jobs"
         assert attested_in((await renew(world, first)).x509[0]) == after.attested
 
     asyncio.run(main())

@@ -188,7 +188,8 @@ def test_a_revocation_voids_a_token_that_was_issued_later():
     token = keys.for_client(Caller("user", name="bob", serial=7), ROLES, inbox_secret=b"x", now=START + 60, expires_at=end).token
 
     def verify(serial, roles=ROLES, by=keys):
-        account = by.account_token(roles, [Revocation(at=START, until=end, serials=(serial,))], START + 90)
+        void = by.void_keys([Revocation(at=START, until=end, serials=(serial,))], START + 90, {})
+        account = by.account_token(roles, void, START + 90)
         jwt.verify_user(token, account=jwt.decode(account), now=START + 90)
 
     verify(8)
