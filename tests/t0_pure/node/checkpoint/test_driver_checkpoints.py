@@ -21,8 +21,8 @@ def test_only_a_confirmed_success_removes_it(cause, code, confirmed_s, expected)
     async def remove(_whose, _name, *, up_to, only_empty):
         removed.append("baseline" if only_empty else "all")
 
-    store, checkpoints = SimpleNamespace(get=lambda *_job: [row]), SimpleNamespace(remove=remove)
-    keeping = PeriodicCheckpoints(SimpleNamespace(jobs=SimpleNamespace(store=store)), checkpoints, None)
+    jobs, checkpoints = SimpleNamespace(recorded_end=lambda _running: row), SimpleNamespace(remove=remove)
+    keeping = PeriodicCheckpoints(SimpleNamespace(jobs=jobs), checkpoints, None)
     driver = RunningAttempt("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", True, True, False, 0.0, exit={"code": code})
 
     async def end():
