@@ -1,4 +1,4 @@
-"""A whole grid of detached jobs in one seed: real drivers, machine and stores on a simulated fabric, with faults and a checker.
+"""A whole grid of detached jobs in one seed: real drivers, machine, fencing and stores on a simulated fabric, with faults and a checker.
 
 Three manager candidates, some nodes (daemon, jobd, disk), clients. A plan of faults is drawn from the seed: daemons and leaders
 crash, nodes lose power or come back empty, hosts are cut off, messages are lost, doubled and late. Then everything heals, and
@@ -23,8 +23,8 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kits.fences import KillingFence
 from kits.simfabric import SimFabric, SimLease, SimPort
+from kits.simfencing import SimFencing, SimJobs, virtual_clocks
 from kits.virtualtime import run_virtual
 from xtreemos import names
 from xtreemos.aem.detached.model import Batch, Capacity, Cause, Outcome, Row, State, decode, has_failed
@@ -111,61 +111,6 @@ class _Process:
     """Its remaining work while it is frozen."""
 
 
-class SimFence(KillingFence):
-    """The freezer of a node's jobd. Each step takes time, so that the daemon can die between two of them."""
-
-    can_freeze = True
-
-    def __init__(self, node: SimNode) -> None:
-        super().__init__(node._signal)
-        self._node = node
-        self._world = node.world
-
-    async def _processes(self, keys: Iterable[Key], *, frozen: bool) -> list[tuple[Key, _Process]]:
-        def found() -> list[tuple[Key, _Process]]:
-            known = ((key, self._node.jobd.get(key)) for key in keys)
-            return [(key, one) for key, one in known if one and one.exit is None and (one.left_s is not None) == frozen]
-
-        if found():
-            await asyncio.sleep(self._world.rng.choice([0.0, 0.0, 0.2]))
-        return found()
-
-    async def freeze(self, keys: Iterable[Key], *, is_manager_down: bool = False) -> dict[Key, str]:
-        obstructing = {}
-        for key, process in await self._processes(keys, frozen=False):
-            assert process.timer is not None
-            process.timer.cancel()
-            process.left_s, process.timer = process.timer.when() - self._world.now_s(), None
-            self._world.checker.froze(key, self._node.name)
-            if self._world.rng.random() < self._world.refusal:
-                obstructing[key] = "the frozen job obstructed others"
-                self._world.checker.obstructing.add(key)
-        return obstructing
-
-    async def thaw(self, keys: Iterable[Key]) -> None:
-        for key, process in await self._processes(keys, frozen=True):
-            assert process.left_s is not None
-            self._world.checker.thawed(key, self._node.name)
-            self._node.work(key, process.left_s)
-
-    async def kill(self, keys: Iterable[Key]) -> None:
-        await self._processes(keys, frozen=True)
-        await super().kill(keys)
-
-
-class NoFreezer(KillingFence):
-    """Tells the checker of the attempts that it dooms."""
-
-    def __init__(self, node: SimNode) -> None:
-        super().__init__(node._signal)
-        self._world = node.world
-
-    async def freeze(self, keys: Iterable[Key], *, is_manager_down: bool = False) -> dict[Key, str]:
-        doomed = await super().freeze(keys, is_manager_down=is_manager_down)
-        self._world.checker.interrupted.update(doomed)
-        return doomed
-
-
 class SimNode:
     """A machine: `jobd` and its processes live through crashes of the daemon; a power cut ends both; the disk stays."""
 
@@ -181,6 +126,7 @@ class SimNode:
         self.task: asyncio.Task[None] | None = None
         self.jobs: NodeJobs | None = None
         self.daemons = 0
+        self.is_draining = False
 
     # contact memory in the run folder: survives the daemon, not the machine
     def load(self) -> float:
@@ -194,7 +140,13 @@ class SimNode:
             self.task = asyncio.create_task(self._daemon())
 
     async def _daemon(self) -> None:
+        with virtual_clocks():
+            await self._serve()
+
+    async def _serve(self) -> None:
         self.daemons += 1
+        self.local = SimJobs(self)
+        fencing = SimFencing(self.local, self)
         world = self.world
         self.port = SimPort(world.fabric, self.name)
         hooks = Hooks(
@@ -202,11 +154,11 @@ class SimNode:
             admit=self._admit,
             launch=self._launch,
             signal=self._signal,
-            fence=NoFreezer(self) if self.name in world.plan.without_freezer else SimFence(self),
+            fence=fencing,
             capacity=lambda: Capacity(self.slots, 8.0, 8 << 30),
             facts=lambda: (self.boots, self._facts()),
             save_s=self._save_s,
-            draining=lambda: False,
+            draining=lambda: self.is_draining,
             has_arrived=lambda _job, _attempt, _word: True,
             clock_s=world.now_s,
             wall_at=world.now_s,
@@ -216,6 +168,7 @@ class SimNode:
             self.port, self.name, "demo", self.store, commit, hooks, clock_id=f"{self.name}-{self.boots}", contact=self
         )
         known = {key: process.started_at for key, process in self.jobd.items()}
+        await fencing.recover(known, f"life{self.boots}")
         await self.jobs.recover(known, f"life{self.boots}")
         for key, process in list(self.jobd.items()):
             if process.exit is not None:

@@ -12,6 +12,7 @@ from kits.simjobs import Plan, Violation, World, simulate
 from xtreemos.aem.detached import model
 from xtreemos.aem.manager import machine
 from xtreemos.node.detached.node_jobs import NodeJobs
+from xtreemos.node.fencing.lease_enforcer import Fencing
 
 pytestmark = pytest.mark.log_warnings(r"no longer leads|leads the VO|report")
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40")) // 4
@@ -124,7 +125,7 @@ def test_a_frozen_attempt_that_was_replaced_is_superseded():
     assert run(QUIET, NodeAway)[1]["superseded"]
 
 
-async def never(*_args):
+async def never(*_args, **_how):
     """Stands for a step that is left out."""
 
 
@@ -132,6 +133,7 @@ async def never(*_args):
     ("where", "name", "fault", "world", "told"),
     [
         (NodeJobs, "_fence", never, NodeAway, "starts on"),
+        (Fencing, "_set_frozen", never, NodeAway, "starts on"),
         (machine.Machine, "_superseded", lambda *_: [], NodeAway, "is thawed"),
         (machine.Machine, "_superseded", lambda _self, _node, live: live, CoreAway, "nothing has replaced it"),
     ],
