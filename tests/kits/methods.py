@@ -617,6 +617,7 @@ XOSD_SOCKET = (
     Row("cluster.remove",       "+ X X", then="not-found"),
     Row("cluster.show",         "+ X X", then="not-found"),
     Row("pause_at",             "+ X X", lambda s: {"at": 0}),
+    Row("depart",               "+ X X", lambda s: {"kind": "none"}, then="usage"),
     Row("pause",                "+ X X", lambda s: {"on": False}),
     Row("account.map",          "+ X X", then="not-found"),
     Row("account.unmap",        "+ X X", then="not-found"),

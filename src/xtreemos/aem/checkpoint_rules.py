@@ -14,6 +14,7 @@ from xtreemos.aem.detached_options import DetachedOptions
 from xtreemos.aem.jobspec import COPY_NOTE, RETRY_MAX, Ancestor, JobSpec, lines_of
 from xtreemos.aem.status import is_success
 from xtreemos.errors import TryLater
+from xtreemos.foundation import signals
 from xtreemos.names import checkpoint_id
 
 READS_MAX = 8
@@ -34,6 +35,8 @@ UNSYNCED: Final = "unsynced"
 """Release 0.4 adds this to the exit record of a part whose sync has failed. No checkpoint may count it as finished."""
 AGAIN_S: Final = 10.0
 """After a save has failed."""
+SAVE_SIGNAL: Final = signals.URG
+"""By this signal, which programs ignore, a departing node asks the driver of a parallel job for a checkpoint."""
 BACKOFF_S_MAX: Final = 3600.0
 APPENDS_TWICE: Final = "so it may append to them a second time"
 WARNING: Final = "warning: "
@@ -71,6 +74,10 @@ class Schedule:
     def move_limit(self, limit_s: float) -> None:
         """The job's clock has stopped for a while, and its time limit is now reached at `limit_s`."""
         self.limit_s = limit_s
+
+    def make_due(self, now_s: float) -> None:
+        """The job is about to lose a node."""
+        self.due_s = now_s
 
     def extend(self, more_s: float) -> None:
         """The job has been given more time."""

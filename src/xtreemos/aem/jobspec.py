@@ -20,6 +20,7 @@ from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.paths import is_everywhere as is_everywhere  # noqa: PLC0414  # others import it from here
+from xtreemos.foundation.signals import SIGNAL_MAX, WARNING_S_MAX, WarningSignal
 from xtreemos.foundation.util.argument_encoding import bytes_of
 from xtreemos.images.model import VO_VOLUME, ImageRef, volume_of
 from xtreemos.names import (
@@ -380,6 +381,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Of one attempt: why the job's checkpoint cannot be used. The attempt discards it, and starts on the files as they are."""
     has_run: bool = False
     """Of one attempt of a detached job or its parts: an earlier one has run, so a missing checkpoint is an error. Earlier releases ignore it."""
+    warning: WarningSignal | None = None
+    """Its node sends that before the time limit, a preemption or a departure. `where` then excludes earlier releases."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -404,6 +407,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec("--memory is below 1M", "write for example --memory 2G")
         if self.wall_s is not None and self.wall_s <= 0:
             raise BadSpec("--time must be above zero", "write for example --time 90s, 10m or 2h")
+        if self.warning and not (0 < self.warning.number <= SIGNAL_MAX and 0 <= self.warning.before_s <= WARNING_S_MAX):
+            raise BadSpec(f"--signal takes a signal, and a time of at most {WARNING_S_MAX / 3600:g}h")
         if not 0 <= self.umask <= 0o777:
             raise BadSpec("the umask is not between 0 and 0777")
         if not 0 <= self.retry <= RETRY_MAX:

@@ -40,6 +40,7 @@ _ABBREVIATIONS = {
         "--no-stdin": "--no-s",
         "--node": "--nod",
         "--retry": "--r",
+        "--spread": "--s",
     },
     "xos sub": {
         "--help": "--h",

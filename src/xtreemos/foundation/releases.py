@@ -84,6 +84,7 @@ class Feature(enum.Enum):
     SITE_TOPICS = Release(0, 5), "as a head, applies revocations to the topics of its site"
 
     DEFAULT_FOR_PARTS = Release(0, 6), "lets a parallel job with default checkpoints be requeued, and start without their volume"
+    DEPARTURES = Release(0, 6), "empties itself by a deadline, and sends a job its warning signal"
     KEPT_ADDRESSES = Release(0, 6), "restores a job with the addresses and host names that it has had"
     REQUIRED_FACTOR = Release(0, 6), "as a core node, refuses a password without the second factor that the VO requires"
     START_ANEW = Release(0, 6), "starts a job anew in place of a checkpoint that cannot be restored"

@@ -32,7 +32,7 @@ class Outline:
 
 
 _RESOURCES: Final = Section("Resources", "--cpus --memory --time --gpus")
-_JOB_RESOURCES: Final = replace(_RESOURCES, further="--no-smt")
+_JOB_RESOURCES: Final = replace(_RESOURCES, further="--no-smt --signal")
 _SOFTWARE: Final = Section("Software and files", "--image --env --cwd", "--back --files --folder --file-timeouts")
 _RECOVERY: Final = "--lost-after --repeatable-children --drop-connections"
 _PARALLEL: Final = "--each --lose-part --spread --local-shm --adopt"

@@ -57,6 +57,7 @@ from xtreemos.node.people.mapping import MappedAccounts
 from xtreemos.node.policy.node_policy import NodePolicy
 from xtreemos.node.policy.oversight import Oversight
 from xtreemos.node.reconciliation.driver import Reconciler
+from xtreemos.node.renewing import is_renewing
 from xtreemos.node.sandbox.scratch import Scratch
 from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.sites import backups as site_backups
@@ -81,6 +82,14 @@ if TYPE_CHECKING:  # only heads load these (`node/head_modules.py`)
 CREATED_S = 600.0  # a new VO's services start together with its file servers, which takes minutes on an overloaded machine
 FOUNDED_S = 60.0  # the services of a VO that was just joined answer by then
 OPENED_S = 15.0  # a daemon that starts serves its VOs by then
+REOPEN_LOOK_S = 0.5
+
+
+def _seconds(call: ServerCall, name: str) -> float:
+    value = call.params.get(name, 0)
+    if not isinstance(value, int | float) or not 0 <= value <= PAUSE_AHEAD_S_MAX:
+        raise UsageError(f"a deadline is at most {PAUSE_AHEAD_S_MAX // 86400} days ahead")
+    return float(value)
 
 
 async def _queue_warning(runtime: VoRuntime) -> str:
@@ -164,7 +173,7 @@ class Admin(Component):
             "backup.schedules": self._backup_schedules,
         }
         table = {name: after(self._wait_opened, handler) for name, handler in of_vos.items()}
-        table |= {"status": self._status, "health": self._health, **self._features.file_service.local_methods()}
+        table |= {"status": self._status, "depart": self._depart, "health": self._health, **self._features.file_service.local_methods()}
         return {name: guarded(root, handler) for name, handler in table.items()}
 
     async def _wait_opened(self) -> None:
@@ -405,10 +414,11 @@ class Admin(Component):
         return noted and {"count": noted.count, "hash": noted.hash}
 
     async def _leave(self, call: ServerCall) -> Any:
-        """`leave {vo, drain?, lossless?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` they move away or end by themselves.
+        """`leave {vo, drain?, within_s?, lossless?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` they move away or end by themselves.
 
         If that fails or the caller gives up, the node takes jobs of the VO again. Answers `{vo, told, unwritten}`: a VO that cannot be served
         cannot be told either; `unwritten` says what of the files that were written here did not reach its server.
+        With `within_s` the jobs leave as in `depart`, whose answer is added as `departure`.
         With `lossless` the node stays and raises `holds-data` if there are such files, or output of jobs that has no copy in a home.
         """
         node, features = self.node, self._features
@@ -425,7 +435,11 @@ class Admin(Component):
         features.availability.leaving.add(vo)
         features.detached.by_vo[vo].wake()  # its manager hears of it at once
         try:
-            if call.params.get("drain"):
+            departure = None
+            if call.params.get("within_s") is not None:
+                with features.availability.departing(vo):
+                    departure = await self._departure("left the VO", _seconds(call, "within_s"), vo=vo)
+            elif call.params.get("drain"):
                 await self._drain(vo)
             else:
                 await eviction.end_jobs(features.jobs, vo, f"node {node.config.name} left the VO")
@@ -447,7 +461,7 @@ class Admin(Component):
             features.detached.by_vo[vo].wake()
             raise
         self._forget(vo)
-        return {"vo": vo, "told": True, "unwritten": unwritten}
+        return {"vo": vo, "told": True, "unwritten": unwritten, "departure": departure}
 
     async def retire(self, vo: str) -> None:
         """End the jobs of a dissolved VO, and serve it no more."""
@@ -473,6 +487,35 @@ class Admin(Component):
             await eviction.wait_ended(self._features.jobs, vo)
         finally:
             moving.cancel()
+
+    async def _depart(self, call: ServerCall) -> Any:
+        """`depart {kind, within_s, past_s?}` of root: empties the node by a deadline, of which `past_s` have passed. Answers as `Departure.run`.
+
+        The kind "pause" also pauses the node. After "down", the node takes no jobs for as long as the caller holds the renewal lock.
+        """
+        kind, within_s, past_s = call.params.get("kind"), _seconds(call, "within_s"), _seconds(call, "past_s")
+        if kind not in ("down", "pause"):
+            raise UsageError("a departure is of the kind down or pause")
+        if kind == "pause":
+            owner_settings.set_paused(self.node.paths, paused=True)
+        with contextlib.ExitStack() as closed:
+            closed.enter_context(self._features.availability.departing(None))
+            answer = await self._departure("was paused" if kind == "pause" else "was shut down", within_s, past_s=past_s)
+            if kind == "down":
+                self.node.spawn(self._reopen(closed.pop_all()), "the end of a departure")
+        return answer
+
+    async def _departure(self, what: str, within_s: float, *, past_s: float = 0.0, vo: str | None = None) -> dict[str, Any]:
+        from xtreemos.node.departure import Departure  # a start does without it
+
+        of = self._features
+        return await Departure(of.jobs, of.moves, of.detached, what=what, within_s=within_s, past_s=past_s, vo=vo).run()
+
+    async def _reopen(self, closed: contextlib.ExitStack) -> None:
+        """Take jobs again if `xos down` ends without having stopped this daemon."""
+        with closed:
+            while is_renewing(self.node.paths):
+                await asyncio.sleep(REOPEN_LOOK_S)
 
     async def _pause(self, call: ServerCall) -> Any:
         """`pause {on}` of root: this node takes no new jobs, and moves the running ones away; or it takes jobs again. Answers rows `{job, user, node, stays}`."""

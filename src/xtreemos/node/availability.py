@@ -36,6 +36,23 @@ class Availability(JobHook):
         self.leaving: set[str] = set()
         """VOs of which this node takes no new programs, because it waits for the last ones to end."""
         self._ssh_sessions: set[str] = set()
+        self._departures: list[str | None] = []
+        """The VO of each departure under way; None for all VOs."""
+
+    @contextlib.contextmanager
+    def departing(self, vo: str | None) -> Iterator[None]:
+        """Refuse the jobs of a VO, or of all VOs, during the block. That includes those that wait here for a slot."""
+        self._departures.append(vo)
+        try:
+            yield
+        finally:
+            self._departures.remove(vo)
+
+    def _departs(self, vo: str) -> bool:
+        return None in self._departures or vo in self._departures
+
+    def _departing(self) -> NodeLeaves:
+        return NodeLeaves(f"node {self._node.config.name} is about to depart", "use another node")
 
     @contextlib.contextmanager
     def ssh_session(self, job: str) -> Iterator[None]:
@@ -54,6 +71,8 @@ class Availability(JobHook):
         self._check_lent()
 
     async def before_start(self, running: RunningAttempt) -> None:
+        if self._departures and self._departs(running.vo):
+            raise self._departing()
         if running.detached and not running.arrives:  # it may have waited here since the machine was lent
             self._check_lent()
             if self._script.trouble:
@@ -75,11 +94,13 @@ class Availability(JobHook):
         return NodeLeaves(f"node {self._node.config.name} takes no new jobs because {self._script.trouble}", "use another node")
 
     def check_open(self, vo: str) -> None:
-        """Raise NodeLeaves if the node is paused, leaves the VO or fails its health script."""
+        """Raise NodeLeaves if the node is paused, departs, leaves the VO or fails its health script."""
         if vo in self.leaving:
             raise NodeLeaves(f"node {self._node.config.name} is leaving VO {vo}", "use another node")
         if owner_settings.is_paused(self._node.paths):
             raise NodeLeaves(f"the owner of node {self._node.config.name} has paused it", "use another node")
+        if self._departures and self._departs(vo):
+            raise self._departing()
         if self._script.trouble:
             raise self._unhealthy()
 
@@ -98,6 +119,8 @@ class Availability(JobHook):
             why = "it is leaving the VO"
         elif owner_settings.is_paused(self._node.paths):
             why = "its owner has paused it"
+        elif self._departures and self._departs(vo):
+            why = "it is about to depart"
         elif self._script.trouble:
             why = self._script.trouble
         elif vo in vos and vos[vo].clock_off_s != 0:

@@ -84,7 +84,7 @@ from xtreemos.node.membership.revocations import Revocations
 from xtreemos.node.membership.sync import Memberships
 from xtreemos.node.membership.temporary_vos import TemporaryJobs
 from xtreemos.node.monitoring.events_socket import serve_events
-from xtreemos.node.monitoring.job_clocks import JobClocks
+from xtreemos.node.monitoring.job_clocks import JobClocks, LimitWarnings
 from xtreemos.node.monitoring.processes import Processes
 from xtreemos.node.monitoring.samples import Samples
 from xtreemos.node.network import address_ranges
@@ -201,6 +201,7 @@ class Features:
             self.service,
             AwaitedTickets(jobs),
             self.clocks,
+            LimitWarnings(jobs),
             ThreadLimitNotice(jobs.say),
             *([LostLocks(jobs, node.vos)] if self._has_grid_files else []),  # names the cause before a loss of data does
             *([FileOutages(node, jobs, self.files, self.clocks), self.results] if self._has_grid_files else []),

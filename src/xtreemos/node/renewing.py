@@ -42,14 +42,21 @@ def holding_jobs_back(paths: NodePaths, config: NodeConfig) -> Iterator[None]:
     Xosd is back first, and would start jobs on files that are about to go away. The lock ends with a command that is killed.
     """
     mounts = [paths.mount_socket(vo) for vo in config.vos if config.files == "grid" and paths.mount_socket(vo).exists()]
-    with open(os.open(paths.renewal_lock, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_SH)
+    with renewal_lock(paths):
         yield
         asyncio.run(_wait_all_served(paths, mounts, END_S))
 
 
+@contextlib.contextmanager
+def renewal_lock(paths: NodePaths) -> Iterator[None]:
+    """Let `is_renewing` hold during the block, in which the caller restarts or stops the node's daemons."""
+    with open(os.open(paths.renewal_lock, os.O_RDONLY | os.O_CREAT, 0o600), "rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        yield
+
+
 def is_renewing(paths: NodePaths) -> bool:
-    """Tell whether a command is in `holding_jobs_back`."""
+    """Tell whether a command holds the `renewal_lock`."""
     try:
         with paths.renewal_lock.open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

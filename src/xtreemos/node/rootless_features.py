@@ -20,6 +20,7 @@ from xtreemos.node.membership.audit_service import AuditService
 from xtreemos.node.membership.personal_nodes import PersonalService
 from xtreemos.node.membership.sync import Memberships
 from xtreemos.node.monitoring.events_socket import serve_events
+from xtreemos.node.monitoring.job_clocks import LimitWarnings
 from xtreemos.node.monitoring.processes import Processes
 from xtreemos.node.output.saved_output import SavedOutput
 from xtreemos.node.personal.jobs import AccountJobs
@@ -57,6 +58,7 @@ class RootlessFeatures(Features):
             self.availability,
             self.policy,
             self.service,
+            LimitWarnings(jobs),
             *([self.results] if self._has_grid_files else []),
             self.moves.error_files,
             SavedOutput(

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ from xtreemos.node.daemons import (
 from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_space
 from xtreemos.node.images import service as images
 from xtreemos.node.network import address_ranges
-from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files, renew_idle_jobd, stop_service
+from xtreemos.node.renewing import end_process, holding_jobs_back, renew, renew_files, renew_idle_jobd, renewal_lock, stop_service
 from xtreemos.node.sandbox import scratch
 from xtreemos.node.ssh.sshd import hang_up_all
 from xtreemos.node.succession import successors_loaded
@@ -78,6 +79,7 @@ from xtreemos.vo.records.grid_file import (
 from xtreemos.vo.records.grid_file import load_grid as load_grid_file
 
 DOWN_S = 30.0
+FLUSH_S_MIN = 0.5
 
 
 def _refuse_half_restored(paths: NodePaths) -> None:
@@ -230,8 +232,27 @@ def seal_store(paths: NodePaths, config: NodeConfig) -> None:
         say(f"the store of the message service cannot be checked: {error}")
 
 
-def down(paths: NodePaths) -> bool:
-    """Stop the supervisor and with it everything it keeps; returns whether anything ran."""
+@contextlib.contextmanager
+def emptied(paths: NodePaths, within_s: float) -> Iterator[None]:
+    """Have xosd migrate, save or end all jobs by a deadline, and keep new ones away while the block stops the node."""
+    from xtreemos.node.departure_call import depart  # xosd has this module, too, and does without the call
+
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(renewal_lock(paths))
+            lines = asyncio.run(depart(paths, "down", within_s))
+        except (XosError, OSError) as error:
+            lines = [f"the jobs are killed without a planned departure: {error}"] if within_s else []
+        for line in lines:
+            say(line)
+        yield
+
+
+def down(paths: NodePaths, within_s: float = 0.0) -> bool:
+    """Empty the node, and stop the supervisor and with it everything it keeps; returns whether anything ran."""
+    from xtreemos.aem.recovery.departure import STOPPING_S
+
+    until_s = time.monotonic() + within_s - STOPPING_S
     running = supervise.read_pids(str(paths.run))
     if not running:
         address_ranges.end(paths)  # all processes of the node may have been killed
@@ -239,15 +260,23 @@ def down(paths: NodePaths) -> bool:
     repair(paths)  # the owner's last changes must not look like damage at the next start
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
+    with emptied(paths, within_s):
+        _stop(paths, has_console=CONSOLE_SERVICE in running, until_s=until_s if within_s else None)
+    return True
+
+
+def _stop(paths: NodePaths, *, has_console: bool, until_s: float | None) -> None:
+    """`until_s`: the mounts may send their data until then, by the monotonic clock."""
     try:
-        if CONSOLE_SERVICE in running:
+        if has_console:
             console.stop(paths)
         stop_service(paths, "jobd")  # a job that outlived its files would fail by itself, and would not be retried
     except OSError as error:
         say(f"the jobs cannot be ended first: {error}")
     mounts.end_all(paths, say)  # while there are servers to write to
     for vo in load_node(paths).vos:
-        if warning := asyncio.run(mounts.unsent_warning(paths, vo)):
+        flush_s = mounts.FLUSH_S if until_s is None else max(FLUSH_S_MIN, until_s - time.monotonic())
+        if warning := asyncio.run(mounts.unsent_warning(paths, vo, flush_s)):
             say(warning)
     asyncio.run(withdraw_space(paths, load_node(paths).vos))
     pid = supervisor_pid(paths)
@@ -266,7 +295,6 @@ def down(paths: NodePaths) -> bool:
     hang_up_all(paths)
     address_ranges.end(paths)
     scratch.remove_all(paths)
-    return True
 
 
 def guess_address() -> str:

@@ -127,8 +127,8 @@ def test_a_job_outlives_a_restart_and_is_retried_after_a_stop(lender):
     before = lender.processes(LEFT)
     lender.out("xos up --user --restart")
     assert lender.processes(LEFT) == before
-    for stop in ("", "kill -9 {}; "):
-        assert "are lost" in lender.out(stop.format(lender.pid("supervise")) + "xos down --user")
+    for stop, said in (("", "was ended, and runs again"), ("kill -9 {}; ", "are lost")):
+        assert said in lender.out(stop.format(lender.pid("supervise")) + "xos down --user")
         only_the_job_ends(lender)
         lender.out("xos up --user")
         until(lambda: len(lender.processes(LEFT)) == 2, "the job is retried", 90)

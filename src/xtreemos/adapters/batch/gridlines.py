@@ -21,7 +21,17 @@ from xtreemos.names import RETRY_MAX
 PREFIX: Final = "#XOS"
 SWITCHES: Final = ("--no-smt", "--adopt", "--repeatable-children", "--drop-connections", "--file-timeouts")
 VALUE_OPTIONAL: Final = ("--checkpoint-every", "--retry")
-VALUE_NEEDED: Final = ("--on", "--reservation", "--within", "--lost-after", "--image", "--files", "--folder", "--notify")
+VALUE_NEEDED: Final = (
+    "--on",
+    "--reservation",
+    "--within",
+    "--lost-after",
+    "--image",
+    "--files",
+    "--folder",
+    "--notify",
+    "--signal",
+)
 TAKEN: Final = (*VALUE_OPTIONAL, *VALUE_NEEDED, *SWITCHES)
 SHORTEST: Final = {
     "--no-smt": "--no-sm",
@@ -40,6 +50,7 @@ SHORTEST: Final = {
     "--folder": "--fo",
     "--file-timeouts": "--file-",
     "--notify": "--not",
+    "--signal": "--si",
 }
 """The shortest abbreviation that `xos sub` accepts for each name."""
 OWN: Final = (

@@ -77,7 +77,7 @@ def _spec(job: JobDefinition, context: Mapping[str, Any], *, queues_parts: bool)
         return spec
     # The limits are checked by now. They belong to the parts; a driver has only those that it has inherited.
     inherited = {name: context.get(name) for name in ("cpus", "memory_bytes")}
-    return msgspec.structs.replace(spec, gpus=0, gpu_query="", keep_s=None, **inherited)
+    return msgspec.structs.replace(spec, gpus=0, gpu_query="", keep_s=None, warning=None, **inherited)
 
 
 def _retry(job: JobDefinition) -> int:

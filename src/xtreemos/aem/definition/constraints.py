@@ -31,6 +31,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
     found = {
         "--gpus": job.gpus and gpus.nodes_with(job.gpus, job.gpu_query),
         "--no-smt": job.no_smt and releases.query_for(releases.Feature.NO_SMT),  # also for a driver, which must know the option
+        "--signal": job.warning and releases.query_for(releases.Feature.DEPARTURES),  # the same
         "--nodes": is_driver and f"trees and {parallel_fact(job.nodes)}",
         "the grid shell": job.needs,
         "a folder that the job uses": " and ".join(f"{IDS_FACT}=='{one}'" for one in job.folder_ids),

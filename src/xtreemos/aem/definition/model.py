@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from xtreemos.aem.detached_options import CHECK_S
 from xtreemos.foundation.gpus import count_in
+from xtreemos.foundation.signals import WarningSignal
 from xtreemos.images.model import ImageRef
 
 
@@ -94,6 +95,7 @@ class JobDefinition:
     priority: int = field(default=0, kw_only=True)
     notes: dict[str, str] = field(default_factory=dict)
     requeue_signal: int = 0
+    warning: WarningSignal | None = field(default=None, kw_only=True)
     output: str | None = None
     """The file for both outputs of a detached job, see `redirect`."""
     image: str = ""

@@ -60,7 +60,7 @@ ROWS: Final = (
     Equivalent("-i --input", "", "redirect standard input: < FILE"),
     Equivalent("--parsable", "", "leave it out: `xos sub` prints only the job's id"),
     Equivalent("--exclusive", "", "book all cores with --cpus N, or see `xos reserve`"),
-    Equivalent("-q --qos --signal --tmp --open-mode", "", _BATCH),
+    Equivalent("-q --qos --tmp --open-mode", "", _BATCH),
 )
 _BY_NAME: Final = {name: row for row in ROWS for name in row.names.split()}
 _OF_SRUN: Final = {"-N": Equivalent("-N", "--nodes", "write --nodes N, and --each to run the program on every node as srun does")}

@@ -143,6 +143,18 @@ OPTIONS: Final = (
         in_scripts="own",
     ),
     Option(
+        "--signal",
+        "warning",
+        "warn the job before its time limit, a preemption or a shutdown, for example USR1@5m (default notice: 60s)",
+        "SIGNAL[@NOTICE]",
+        read=values.warning_signal,
+        texts=lambda job: [values.warning_text(job.warning)] if job.warning else [],
+        spec="warning",
+        again=True,
+        to_parts=True,
+        in_scripts="yes",
+    ),
+    Option(
         "--gpus",
         "gpus",
         "book N GPUs, such as 1 or '2:memory>=40G'",

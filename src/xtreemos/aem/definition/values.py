@@ -12,6 +12,7 @@ from xtreemos.aem.detached_options import BEGIN_S_MAX
 from xtreemos.aem.jobspec import ENV_TOLD
 from xtreemos.errors import UsageError
 from xtreemos.foundation import clocks, gpus, query, signals
+from xtreemos.foundation.signals import WARNING_S, WarningSignal
 from xtreemos.images.model import NODE
 from xtreemos.names import array_of, is_job
 
@@ -141,6 +142,21 @@ def signal_number(text: str) -> int:
     if not 0 <= (number := int(text)) <= signals.SIGNAL_MAX:
         raise UsageError(f"--requeue-signal {number} is no signal")
     return number
+
+
+def warning_signal(text: str) -> WarningSignal:
+    """Return the value of `--signal`. Slurm's prefix `B:` means the program itself, which is the default."""
+    found = re.fullmatch(r"(?:(all):|B:)?(?:SIG)?(\w{1,9})(?:@(.+))?", text, re.IGNORECASE | re.ASCII)
+    number = found and (int(found[2]) if found[2].isdecimal() else signals.NUMBERS.get(f"SIG{found[2].upper()}"))
+    if not (found and number and number <= signals.SIGNAL_MAX):
+        raise UsageError(f"--signal {text[:40]} names no signal", "write for example --signal USR1@60s")
+    return WarningSignal(number, duration_s(found[3]) if found[3] else WARNING_S, to_all=bool(found[1]))
+
+
+def warning_text(warning: WarningSignal) -> str:
+    """The inverse of `warning_signal`."""
+    name = signals.NAMES.get(warning.number, str(warning.number)).removeprefix("SIG")
+    return f"{'all:' * warning.to_all}{name}@{duration_text(warning.before_s)}"
 
 
 def audience(text: str) -> str:

@@ -769,7 +769,7 @@ class Machine:
         job.forget_checkpoint()  # the attempt may have made a newer one
         if job.is_kept:
             self._write(job, anew="", ran=row.ran if job.started_at is None else row.attempt)
-        is_free = row.retry > 0 and ends.is_interruption(reason) and row.restarts < model.PILOT_RESTARTS_MAX
+        is_free = policy.costs_no_retry(reason, retry=row.retry, restarts=row.restarts)
         outlives_pilot = row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row)
         decision = decide(row.retry, row.losses, is_cancelled=row.cancelled, is_free=is_free or job.always or outlives_pilot)
         if decision is Decision.CANCELLED:

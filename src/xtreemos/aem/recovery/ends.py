@@ -15,6 +15,8 @@ from xtreemos.foundation.values import outage_errnos
 
 UNFREEZABLE: Final = "it cannot freeze jobs"
 GRID_STOPPED: Final = "its grid was stopped"
+DEPARTED: Final = "in a planned departure"
+PREEMPTED_WARNED: Final = "preempted it after its warning signal"
 
 
 class End(enum.Enum):
@@ -78,6 +80,11 @@ def is_start_in_outage(record: Mapping[str, Any]) -> bool:
 def is_interruption(reason: str) -> bool:
     """Tell whether a node has killed a sound attempt only because it could not keep it through an outage or a stop of the grid."""
     return reason.endswith((UNFREEZABLE, GRID_STOPPED))
+
+
+def is_planned(reason: str) -> bool:
+    """Tell whether a node has ended a sound attempt on purpose: in its departure, or in a preemption with a warning."""
+    return reason.endswith((DEPARTED, PREEMPTED_WARNED))
 
 
 def may_be_of_grid(record: Mapping[str, Any]) -> bool:

@@ -82,6 +82,8 @@ class Lost:
     is_unsaved: bool = False
     is_failed_start: bool = False
     """The program has not run. Or not all parts were restored, and the next restore undoes what the others did."""
+    reason: str = ""
+    """The reason in the attempt's exit record, if its node has reported the loss."""
 
 
 class Pause(NamedTuple):
@@ -229,10 +231,11 @@ class JobMachine:
 
     def on_lost(self, event: Lost) -> Decision:
         """Return whether another attempt follows."""
+        is_spared = policy.costs_no_retry(event.reason, retry=self._terms.retry, restarts=self._free_losses)
         decision = policy.decide(
             self._terms.retry,
             self.losses - self._free_losses,
-            is_free=event.is_failed_start and self._free_losses < policy.RESTORE_TRIES,
+            is_free=is_spared or (event.is_failed_start and self._free_losses < policy.RESTORE_TRIES),
             is_cancelled=event.is_cancelled,
             has_input=event.has_input,
             is_unsaved=event.is_unsaved,

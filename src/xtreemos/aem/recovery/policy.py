@@ -6,7 +6,7 @@ import enum
 import math
 from typing import Final
 
-from xtreemos.aem.detached.model import FULL_BACKOFF_S, REFUSED_BACKOFF_S, PartsEnd
+from xtreemos.aem.detached.model import FULL_BACKOFF_S, PILOT_RESTARTS_MAX, REFUSED_BACKOFF_S, PartsEnd
 from xtreemos.aem.recovery import ends
 from xtreemos.aem.recovery.failures import Failure
 
@@ -18,6 +18,8 @@ UNREADABLE_S: Final = 24 * 3600.0
 """A checkpoint whose data cannot be read for so long counts as damaged. `--lost-after` may be shorter than a file server's reboot."""
 WITNESSES: Final = 2
 """So many nodes must find a checkpoint unusable everywhere, unless no other node fits."""
+PLANNED_RESTARTS_MAX: Final = 100
+"""After so many restarts, a planned departure uses a retry. Otherwise a job that outlasts every node's uptime would never end."""
 FIRST_BACKOFF_S: Final = 1.0
 CONTACT_BACKOFF_S: Final = 2.0
 DOUBLINGS_MAX: Final = 8
@@ -46,7 +48,7 @@ def decide(
 ) -> Decision:
     """Return the next step of a job that allows `retry` retries, and has used `losses` of them before this loss.
 
-    `is_free`: the loss costs no retry, because the job has `--always`, its pilot has ended, or its node has interrupted it.
+    `is_free`: the loss costs no retry, because the job has `--always`, its pilot has ended, or it `costs_no_retry`.
     `has_input`: the job's standard input can be read again.
     `is_unsaved`: the job has run, and may continue only from a checkpoint that it lacks.
     """
@@ -59,6 +61,12 @@ def decide(
     if is_unsaved:
         return Decision.NO_CHECKPOINT
     return Decision.RESTART if is_free else Decision.RETRY
+
+
+def costs_no_retry(reason: str, *, retry: int, restarts: int) -> bool:
+    """Tell whether a job that has restarted so often keeps its retries after this loss. Only a job with retries may run twice."""
+    bound = PLANNED_RESTARTS_MAX if ends.is_planned(reason) else PILOT_RESTARTS_MAX if ends.is_interruption(reason) else 0
+    return retry > 0 and restarts < bound
 
 
 def starts_anew(*, is_repeatable: bool, has_run: bool, is_anew: bool) -> bool:

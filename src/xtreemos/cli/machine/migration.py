@@ -19,6 +19,28 @@ _NAMED = {
 }
 
 
+Within = Annotated[
+    str | None,
+    typer.Option(metavar="TIME", help="The deadline, such as 90s. Jobs migrate or are saved if they can; all others are ended by then."),
+]
+
+
+def seconds_of(within: str | None) -> float | None:
+    """Read `--within`. Raises UsageError."""
+    from argparse import ArgumentTypeError
+
+    from xtreemos.aem.options import duration_s
+    from xtreemos.node.maintenance import PAUSE_AHEAD_S_MAX
+
+    try:
+        within_s = None if within is None else duration_s(within)
+    except ArgumentTypeError as error:
+        raise UsageError(f"--within: {error}") from error
+    if (within_s or 0) > PAUSE_AHEAD_S_MAX:
+        raise UsageError(f"--within is at most {PAUSE_AHEAD_S_MAX // 86400} days")
+    return within_s
+
+
 def trust(
     nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE[@VO]...]", help="Replaces the earlier setting.")] = None,
     default: Annotated[bool, typer.Option("--default", help="Return to the default.")] = False,
@@ -69,23 +91,36 @@ def pause(
         typer.Option(metavar="TIME", help="Announce the pause for `18:00`, `'2027-03-01 08:00'`, or a delay such as `3h`. Only jobs that end before it still start."),
     ] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Call off the announced pause.")] = False,
+    within: Within = None,
 ) -> None:
-    """Stop accepting jobs, and migrate the running ones away. Jobs that cannot migrate, or that have `--node`, keep running here."""
+    """Stop accepting jobs, and migrate the running ones away. Jobs that cannot migrate, or that have `--node`, keep running here, except with `--within`."""
     context.need_root()
     from xtreemos.node import owner_settings
 
-    if end + cancel + (at is not None) > 1:
-        context.fail(UsageError("--at, --cancel and --end exclude each other"))
+    if end + cancel + (at is not None) + (within is not None) > 1:
+        context.fail(UsageError("--at, --cancel, --end and --within exclude each other"))
     if cancel or at is not None:
         print(context.run(_announce(at)))
         return
-    rows = context.run(context.admin_call("pause", {"on": not end}, None))
-    for row in rows:
-        print(line_of(row))
-    later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
+    if within is None:
+        rows = context.run(context.admin_call("pause", {"on": not end}, None))
+        lines = [line_of(row) for row in rows]
+        later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
+    else:
+        lines, later = context.run(_pause_within(within)), ""
+    for line in lines:
+        print(line)
     print("this machine takes jobs again" if end else f"this machine takes no jobs until you run `xos pause --end`{later}")
     if begins_at := owner_settings.pause_at(context.node_paths()):
         print(announced(begins_at))
+
+
+async def _pause_within(within: str) -> list[str]:
+    from xtreemos.node.departure_call import depart
+
+    within_s = seconds_of(within) or 0.0
+    await context.admin_call("status")  # fails with the usual advice if the node is down
+    return await depart(context.node_paths(), "pause", within_s)
 
 
 def announced(begins_at: float) -> str:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import socket
 import sys
+import time
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -365,15 +368,16 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
         raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
 
 
-def down(user: User = False) -> None:
-    """Stop this machine's node; its running jobs end."""
+def down(user: User = False, within: migration.Within = None) -> None:
+    """Stop this machine's node. Its running jobs end at once, unless `--within` gives them time to migrate or be saved."""
 
     def work() -> None:
         from xtreemos.node import start
 
         if not user:
             context.need_root()
-        stopped = _rootless().down() if user else start.down(context.node_paths())
+        within_s = migration.seconds_of(within) or 0.0
+        stopped = _rootless().down(within_s) if user else start.down(context.node_paths(), within_s)
         print("the node is down" if stopped else "the node was not up")
 
     context.guarded(work)
@@ -574,23 +578,56 @@ def leave(
     purge: Annotated[bool, typer.Option("--purge", help="Also remove the VO's processes, files, keys and accounts from this machine, or those of a VO that it has left before. Refused while files have data here.")] = False,
     discard_data: Annotated[bool, typer.Option("--discard-data", help="With --purge: delete the data here, even if it is a file's only replica.")] = False,
     user: User = False,
+    within: migration.Within = None,
 ) -> None:
     """Take this machine out of a VO; its running jobs end. If files have data here, the command prints their number and asks."""
     if user:
-        options = {"vo": vo or context.vo_option(), "drain": drain, "discard_data": discard_data}
+        options = {"vo": vo or context.vo_option(), "drain": drain, "discard_data": discard_data, "within": within}
         context.guarded(lambda: _rootless().leave(options, yes=yes))
         return
     context.guarded(context.need_root)
+    how = context.run(_draining(drain, within))
     if purge or discard_data:
-        context.guarded(lambda: _purge(vo or context.vo_option() or _only_vo(), purge=purge, drain=drain, yes=yes, discard=discard_data))
+        context.guarded(lambda: _purge(vo or context.vo_option() or _only_vo(), purge=purge, drain=how, yes=yes, discard=discard_data))
         return
-    chosen, at_stake = context.run(_look_at_leaving(vo or context.vo_option(), drain=drain))
+    chosen, at_stake = context.run(_look_at_leaving(vo or context.vo_option(), drain=how))
     if at_stake and not yes:
         context.guarded(lambda: _ask("Leave all the same?"))
-    context.run(_leave(chosen, drain))
+    context.run(_leave(chosen, how))
 
 
-def _purge(vo: str, *, purge: bool, drain: bool, yes: bool, discard: bool) -> None:
+@dataclass(slots=True)
+class _Drain:
+    """The option `--drain`. `left_s` is the rest of `--within`, which does not pass while the owner is asked; None without it."""
+
+    left_s: float | None
+
+    async def move_away(self, vo: str) -> None:
+        """Move jobs and files away, in at most half of the time."""
+        from xtreemos.cli.fs import drain as drain_commands
+
+        began_s = time.monotonic()
+        with contextlib.suppress(TimeoutError):  # the files that stay are counted next
+            async with asyncio.timeout(None if self.left_s is None else self.left_s / 2):
+                await migration.move_away(vo)
+                if (context.node_paths().run / "fs" / vo).is_dir():
+                    await drain_commands.before_leaving(vo)
+        if self.left_s is not None:
+            self.left_s = max(0.0, self.left_s - (time.monotonic() - began_s))
+
+
+async def _draining(drain: bool, within: str | None) -> _Drain | None:
+    from xtreemos.node.departure_call import too_old
+
+    if (within_s := migration.seconds_of(within)) is not None:
+        if not drain:
+            raise UsageError("--within goes with --drain", "without --drain, the jobs end at once")
+        if not releases.can(releases.parse((await context.admin_call("status")).get("release")), releases.Feature.DEPARTURES):
+            raise too_old()
+    return _Drain(within_s) if drain else None
+
+
+def _purge(vo: str, *, purge: bool, drain: _Drain | None, yes: bool, discard: bool) -> None:
     from xtreemos.cli.machine.purge import leave_and_purge
     from xtreemos.node.config import load_node
 
@@ -637,10 +674,8 @@ async def _tell_files_here(vos: Iterable[str], until: str) -> bool:
     return told
 
 
-async def _look_at_leaving(vo: str | None, *, drain: bool = False, counts: bool = True) -> tuple[str, bool]:
+async def _look_at_leaving(vo: str | None, *, drain: _Drain | None = None, counts: bool = True) -> tuple[str, bool]:
     """Return the VO that is to be left, and whether the owner must be asked once more. With `drain` jobs and files move away first."""
-    from xtreemos.cli.fs import drain as drain_commands
-    from xtreemos.cli.machine import migration
     from xtreemos.node.config import carries, load_node
     from xtreemos.node.volumes import mounts
 
@@ -651,17 +686,19 @@ async def _look_at_leaving(vo: str | None, *, drain: bool = False, counts: bool 
     if carries(context.node_paths(), load_node(context.node_paths()), vo):
         return vo, False  # a core node cannot leave, and says so itself
     if drain:
-        await migration.move_away(vo)
-    if drain and (context.node_paths().run / "fs" / vo).is_dir():
-        await drain_commands.before_leaving(vo)
+        await drain.move_away(vo)
     return vo, counts and await _tell_files_here([vo], "it is back")
 
 
-async def _leave(vo: str, drain: bool, *, lossless: bool = False) -> None:
+async def _leave(vo: str, drain: _Drain | None, *, lossless: bool = False) -> None:
     from xtreemos.cli.common import text_formats
     from xtreemos.cli.fs import drain as drain_commands
+    from xtreemos.node.departure_call import lines_of
 
-    answer = await context.admin_call("leave", {"vo": vo, "drain": drain, "lossless": lossless}, None)
+    params = {"vo": vo, "drain": drain is not None, "within_s": drain.left_s if drain else None, "lossless": lossless}
+    answer = await context.admin_call("leave", params, None)
+    for said in lines_of(answer["departure"]) if answer.get("departure") else ():
+        text_formats.note(said)
     drain_commands.forget(vo)
     print(f"this machine is no longer a node of VO {vo}")
     if answer["unwritten"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import re
@@ -17,7 +18,7 @@ from xtreemos.cli.machine import slurm
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.linux.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.util.checks import Check, ok
-from xtreemos.node import daemons
+from xtreemos.node import daemons, start
 from xtreemos.node.config import is_node
 from xtreemos.node.rootless import life, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, check_folder, own_paths
@@ -50,11 +51,13 @@ def up(given: Mapping[str, Any]) -> None:
     print(f"node {life.up(own_paths(), restart=given['restart'])['node']} is up")
 
 
-def down() -> bool:
+def down(within_s: float) -> bool:
     """Stop the node; tell whether it ran."""
     check_folder(own_paths().dir)
-    had_jobs = any(own_paths().run.glob("trees/*"))  # the records of `ProcessTrees`: the daemon may not answer
-    if (has_run := life.down(own_paths())) and had_jobs:
+    with start.emptied(own_paths(), within_s) if life.running_supervisor(own_paths()) else contextlib.nullcontext():
+        had_jobs = any(own_paths().run.glob("trees/*"))  # the records of `ProcessTrees`: the daemon may not answer
+        has_run = life.down(own_paths())
+    if has_run and had_jobs:
         say("the jobs that ran here are lost; those with --retry start again")
     return has_run
 

@@ -36,11 +36,15 @@ _NODE: Final = {
         Place.NODE_ROOT,
         {
             "Drain this machine for a repair": "xos pause",
+            "End the jobs that are still here in an hour": "xos pause --within 1h",
             "Announce maintenance for this evening": "xos pause --at 18:00",
             "Take jobs again": "xos pause --end",
         },
     ),
-    "xos down": Details(Place.NODE_ROOT | Place.OWN_NODE, {"Stop this machine's node": "xos down"}),
+    "xos down": Details(
+        Place.NODE_ROOT | Place.OWN_NODE,
+        {"Stop this machine's node": "xos down", "Migrate or save the jobs first": "xos down --within 90s"},
+    ),
     "xos leave": Details(Place.NODE_ROOT | Place.OWN_NODE, {"Move the files and jobs away, and then leave": "xos leave --drain"}),
     "xos vo moved": Details(Place.ANYWHERE, {"Tell this machine the new address of a core node": "xos vo moved 10.78.1.51"}),
 }

@@ -87,6 +87,8 @@ class Stop(NamedTuple):
     """Takes the image, and the bytes that the checkpoint has yet to write to the volume."""
     is_wanted: Callable[[], bool]
     timeout_s: float
+    end: Callable[[], Awaitable[None]] | None = None
+    """Is called while the saved job is still frozen, in place of ending it as preempted."""
 
 
 def row_of(label: Label) -> dict[str, Any]:
@@ -322,7 +324,7 @@ class Checkpoints:
         finally:
             thawing.cancel()
         if loop.time() < thawing.when() and self._saver.stands_still(held.running) and stop.is_wanted():
-            await held.leave(MovedTo(self._jobs.node, self._jobs.store.store_id, PREEMPTED))
+            await (stop.end() if stop.end else held.leave(MovedTo(self._jobs.node, self._jobs.store.store_id, PREEMPTED)))
         return label
 
     async def store(self, place: CheckpointStore, running: RunningAttempt, name: str, image: Image, draft: Draft | None = None) -> Label:

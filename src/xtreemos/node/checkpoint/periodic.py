@@ -129,9 +129,9 @@ class PeriodicCheckpoints(JobHook):
 
     async def save_now(self, running: RunningAttempt, stop: Stop) -> None:
         """Make a job's next checkpoint at once, or after the one that is under way."""
-        if (kept := self._kept.get(running.key)) is not None:
-            kept.is_saving = True
-            await self._save(running, kept, stop)
+        kept = self._kept.get(running.key) or _Kept(self._schedule(running))  # `look` omits a job that is new or waits
+        kept.is_saving = True
+        await self._save(running, kept, stop)
 
     def warn_of_child(self, running: RunningAttempt) -> None:
         """At an attempt's first child, tell the user if children can prevent its restore."""
@@ -158,7 +158,7 @@ class PeriodicCheckpoints(JobHook):
                 kept.schedule.extend(more_s)
             is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
             is_due = (kept.schedule.due_s <= now_s or is_captured or kept.is_void) and len(self._saving) < AT_ONCE_MAX
-            if wanted[key].is_leaving:
+            if wanted[key].is_leaving or wanted[key].eviction:  # a warned program may be about to exit
                 continue
             if is_last_due := self._is_last_due(wanted[key], kept.schedule, now_s):
                 self._saver.cancel_rounds(wanted[key])  # also for a save that waits already
@@ -221,7 +221,7 @@ class PeriodicCheckpoints(JobHook):
                 running.follower.send_event({"type": "kept", "stdin": stdin})
         finally:
             kept.is_saving = False
-        if running.exit is not None:  # meanwhile
+        if running.exit is not None and not running.eviction:  # meanwhile
             await self.ended(running, Cause.EXITED)
             self.tidy(running)
 

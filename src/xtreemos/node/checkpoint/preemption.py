@@ -3,6 +3,8 @@
 The job stays frozen from its dump to its end, so a restore has nothing to roll back and repeats no work. After any failure before
 that end, the job continues and the offer is withdrawn. A job is spared if the ordinary work of other programs could prevent its
 restore.
+
+A job with `--signal` is warned after its checkpoint and ended after its notice, so that no checkpoint has a program that is about to exit.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from xtreemos.aem import checkpoint_rules
+from xtreemos.aem.recovery.ends import PREEMPTED_WARNED
 from xtreemos.errors import XosError
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.node.checkpoint.image import dump_notes, program_copies
@@ -27,6 +30,7 @@ from xtreemos.node.checkpoint.operations import Stop
 from xtreemos.node.checkpoint.periodic import PeriodicCheckpoints
 from xtreemos.node.checkpoint.rollback import preserved_inputs
 from xtreemos.node.checkpoint.rollback.open_files import opened_by
+from xtreemos.node.jobs import eviction
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.volumes import thread_pools
 from xtreemos.node.volumes.checkpoint_volume import ask
@@ -40,6 +44,8 @@ SPARED_COSTS: Final = 20
 STORE_S: Final = 60.0
 STORE_COSTS: Final = 5
 """A job is thawed if its checkpoint is not stored within STORE_S and so many times the expected duration."""
+NOTICE_S_MAX: Final = 60.0
+"""The longest wait after a warning signal. Another user's job waits meanwhile."""
 SLOW_COPY_BYTES_PER_S: Final = 10 << 20
 TMP_BYTES_MAX: Final = 64 << 20
 """A restore needs room in the user's /tmp, which their other jobs may fill."""
@@ -100,20 +106,34 @@ class PreemptionOffers:
                 offer.is_taken = True
                 self._tasks.start(self._preempt(running, offer, offer.save_s), f"preempt {running.key}")
             elif now_s >= offer.until_s:
-                offer.save_s, offer.until_s = self._keeping.cost_s(running) if self._is_free(running) else None, now_s + OFFER_S
+                offer.save_s, offer.until_s = self._cost_s(running), now_s + OFFER_S
+
+    def _cost_s(self, running: RunningAttempt) -> float | None:
+        """Return how long a job's preemption would take; None if it is not offered."""
+        save_s = self._keeping.cost_s(running) if self._is_free(running) else None
+        return save_s + min(running.warning.before_s, NOTICE_S_MAX) if save_s is not None and running.warning else save_s
 
     def _is_free(self, running: RunningAttempt) -> bool:
         """Tell whether a job runs, no other job here depends on it, and this node could restore it."""
         has_guests = any(one.into == running.job and one.exit is None for one in self._jobs.live.values())
-        is_active = running.state == "running" and running.exit is None and not running.is_frozen
+        is_active = running.state == "running" and running.exit is None and not (running.is_frozen or running.eviction)
         return is_active and not (has_guests or self._jobs.ledger.is_driver(running) or self._saver.restore_trouble)
 
     async def _preempt(self, running: RunningAttempt, offer: _Offer, save_s: float) -> None:
         began_s, is_safe = time.monotonic(), functools.partial(self._is_safe, running, offer)
         stop = Stop(is_safe, lambda: self._is_asked(running) and self._is_free(running), STORE_S + STORE_COSTS * save_s)
+        is_saved = asyncio.Event()
+
+        async def note_saved() -> None:
+            is_saved.set()
+
         try:
             if await is_safe(None, 0):  # that spares most such jobs the freeze
-                await self._keeping.save_now(running, stop)
+                await self._keeping.save_now(running, stop._replace(end=note_saved) if running.warning else stop)
+            if is_saved.is_set():
+                why = f"node {self._jobs.node} {PREEMPTED_WARNED}"
+                await eviction.warn(self._jobs, running, why, NOTICE_S_MAX)
+                await eviction.end(self._jobs, running, why, term_s=0.0)
         finally:
             if not running.is_leaving:
                 now_s = time.monotonic()

@@ -175,6 +175,18 @@ class Launcher(JobHook, Component):
         while self._former_of(vo):
             await asyncio.sleep(former_manager.LOOK_S)
 
+    def _all_of(self, vo: str | None) -> list[NodeJobs]:
+        managed = [*self.by_vo.items(), *((of, left) for (of, _manager), left in self._former.items())]
+        return [detached for of, detached in managed if vo in (None, of)]
+
+    async def wait_reported(self, vo: str | None, timeout_s: float) -> None:
+        """Wait until the managers of a VO, or of all VOs, have answered a new report, or until the timeout."""
+        await asyncio.gather(*(detached.wait_reported(timeout_s) for detached in self._all_of(vo)))
+
+    async def unreported_count(self, vo: str | None) -> int:
+        """Count the attempts of a VO, or of all VOs, whose end no manager has confirmed."""
+        return sum([await detached.unreported_count() for detached in self._all_of(vo)])
+
     async def run(self) -> None:
         await self._arrays.tidy()
 

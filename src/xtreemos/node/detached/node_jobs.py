@@ -457,6 +457,10 @@ class NodeJobs:
             return False
         return is_manager_gone or (self.knows_demand and not await self._commit.do(self._store.outbox, self._vo, 1, self._manager))
 
+    async def unreported_count(self) -> int:
+        """Count the attempts that are held, or whose ends the manager has not confirmed."""
+        return len(self._held) + len(await self._commit.do(self._store.outbox, self._vo, model.REPORT_ENDED_MAX, self._manager))
+
     async def wait_idle(self) -> None:
         """Wait until no attempt is held and the manager has confirmed how each ended; for a node that drains: else new ones come."""
         self._idle.clear()

@@ -1,4 +1,4 @@
-"""Ends all jobs of a VO, when the node leaves the VO or is removed from it."""
+"""Ends jobs for a reason of the node: it departs, leaves a VO or is removed from it. Their attempts count as lost."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import functools
 import signal
 
+from xtreemos.errors import RemoteError
 from xtreemos.foundation.util.async_tasks import despite_outages
 from xtreemos.node.jobs import eviction_mark
 from xtreemos.node.jobs.local import LocalJobs
@@ -36,15 +37,53 @@ async def wait_ended(jobs: LocalJobs, vo: str) -> None:
         await jobs.wait_change()
 
 
+async def end(jobs: LocalJobs, running: RunningAttempt, why: str, *, term_s: float) -> None:
+    """Evict one attempt. It has `term_s` to exit after SIGTERM, and to deliver its data. Returns once SIGKILL is sent."""
+    _mark(jobs, running, why)
+    if term_s:
+        await _signal_and_wait(jobs, running, signal.SIGTERM, tree=True, wait_s=term_s)
+    if running.verdict is None:
+        running.note_signal(signal.SIGKILL)  # also ends the wait for the data of a program that has exited
+        await send(jobs, running, signal.SIGKILL)
+
+
+async def warn(jobs: LocalJobs, running: RunningAttempt, why: str, notice_s_max: float) -> None:
+    """Send an attempt its warning signal, and wait for its end or that of its notice. The caller must `end` it afterwards.
+
+    The attempt is evicted from now on, because a program that saves its state and exits with 0 has not finished its work.
+    """
+    assert running.warning is not None
+    _mark(jobs, running, why)
+    number, before_s, to_all = running.warning
+    await _signal_and_wait(jobs, running, number, tree=to_all, wait_s=min(before_s, notice_s_max))
+
+
+async def send(jobs: LocalJobs, running: RunningAttempt, number: int, *, tree: bool = True) -> None:
+    """Signal an attempt unless it has ended, also if jobd is away for a moment."""
+    with contextlib.suppress(RemoteError):  # it has just ended, or has never started
+        await despite_outages(functools.partial(_signal, jobs, running, number, tree), f"the end of {running.key}")
+
+
+def _mark(jobs: LocalJobs, running: RunningAttempt, why: str) -> None:
+    running.evict(why)
+    eviction_mark.write(jobs.paths.jobs, running)
+
+
+async def _signal_and_wait(jobs: LocalJobs, running: RunningAttempt, number: int, *, tree: bool, wait_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(wait_s):
+            await send(jobs, running, number, tree=tree)
+            await running.reviewed.wait()
+
+
 async def _signal_all(jobs: LocalJobs, vo: str, number: int, why: str) -> None:
     doomed = [one for one in jobs.live.values() if one.vo == vo and one.verdict is None]
     for running in doomed:  # all before the first signal, because a job may end with another one
-        running.evict(why)
-        eviction_mark.write(jobs.paths.jobs, running)
+        _mark(jobs, running, why)
     for running in doomed:
-        await despite_outages(functools.partial(_signal, jobs, running, number), f"the end of {running.key}")
+        await send(jobs, running, number)
 
 
-async def _signal(jobs: LocalJobs, running: RunningAttempt, number: int) -> None:
+async def _signal(jobs: LocalJobs, running: RunningAttempt, number: int, tree: bool) -> None:
     if running.exit is None:  # jobd may have died with the job since the previous try
-        await jobs.signal(running, number, tree=True)
+        await jobs.signal(running, number, tree=tree)

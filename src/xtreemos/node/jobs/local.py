@@ -564,6 +564,7 @@ class LocalJobs:
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), leased, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
             requeue_signal=spec.requeue_signal, wall_s=spec.wall_s, added_s=spec.added_s, has_run=spec.has_run,
+            warning=spec.warning if spec.part is None or spec.part.each or not spec.part.index else None,
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, always=spec.always, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),

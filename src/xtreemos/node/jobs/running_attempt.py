@@ -20,6 +20,7 @@ from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import UNSENT, SuspendedFor, Suspension
 from xtreemos.foundation.jobd.reasons import HUNG_UP, REASON_FENCED, REASON_ORPHANED, REASON_UNSENT
+from xtreemos.foundation.signals import WarningSignal
 from xtreemos.foundation.values.attempt_names import task_name
 from xtreemos.node.volumes.attempt_lease import Lease
 from xtreemos.vo.model import AWAY_S_MAX
@@ -149,6 +150,7 @@ class RunningAttempt:
     command: str = ""
     """Of a detached job: its label, and its user's command if `name` is a wrapper. Listings need them while its manager is silent."""
     requeue_signal: int = 0
+    warning: WarningSignal | None = None
     has_run: bool = False
     """See `JobSpec.has_run`, which the signed record of a detached job lacks."""
     is_rolled_back: bool = False
@@ -385,6 +387,8 @@ class RunningAttempt:
         """Tell whether the eviction has ended the program, or the delivery of its data. A move or a limit may have come first."""
         if not self.eviction or reported.get("reason"):
             return False
+        if self.requeue_signal and reported.get("signal") == self.requeue_signal:  # it has asked to run again
+            return False
         return not self.exited_before_eviction or bool(self.late_signal and reviewed.get("signal") == self.late_signal)
 
     def told(self, result: Any) -> Any:
@@ -423,7 +427,7 @@ def meta_of(running: RunningAttempt) -> dict[str, Any]:
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
         "away_s": running.away_s, "anchor": msgspec.to_builtins(running.anchor), "subleased": running.subleased,
         "transfer": running.is_transfer, "label": running.label, "command": running.command, "copy": running.copy,
-        "requeue_signal": running.requeue_signal, "wall_s": running.wall_s, "added_s": running.added_s,
+        "requeue_signal": running.requeue_signal, "wall_s": running.wall_s, "added_s": running.added_s, "warning": running.warning,
     }  # fmt: skip
 
 
@@ -440,7 +444,9 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         leased=bool(meta.get("leased")),
         detached=bool(meta.get("detached")),
         tty=bool(meta.get("tty")),
-        started_at=float((meta.get("keep_s") is not None and row.get("started_at")) or meta.get("started_at") or 0),
+        started_at=float(
+            ((meta.get("keep_s") is not None or meta.get("warning")) and row.get("started_at")) or meta.get("started_at") or 0
+        ),
         state=str(row.get("state", "running")),
         netns=adopt_net(row["job"]),
         array=str(meta.get("array", "")),
@@ -455,6 +461,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         volumes=meta.get("volumes"),
         keep_s=meta.get("keep_s"),
         requeue_signal=meta.get("requeue_signal", 0),
+        warning=WarningSignal(*meta["warning"]) if meta.get("warning") else None,
         wall_s=meta.get("wall_s"),
         added_s=float(meta.get("added_s", 0)),
         always=bool(meta.get("always")),

@@ -2,6 +2,7 @@
 
 The mounts, the agents of parent jobs and the agents of parallel jobs report waits. Once a second, this module has jobd extend the time
 limits, and publishes the result: in the job's status, to the agent that follows the job, and in a file for timers inside the job.
+`LimitWarnings` sends the warning signal of `--signal` by the same clock.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ AGENT_SILENT_S: Final = 6.0
 """The agent of a part or a child pings at least every 2 s."""
 FROZEN_S_MAX: Final = 23 * 3600.0
 """The longest extension of a time limit. The manager allows 24 h (`START_S_MAX`), including the wait on the node."""
+WARNED_FILE: Final = "warned"  # in an attempt's folder, for the next daemon
 PAUSED_FOLDER: Final = "paused"
 """Holds a file for each job whose clock has stopped, with the seconds in all. `adapters/batch/` reads it.
 
@@ -223,6 +225,47 @@ class JobClocks(JobHook, Component):
 
     def _file_of(self, running: RunningAttempt, suffix: str = "") -> Path:
         return folder_of(self._jobs.paths, running.vo) / PAUSED_FOLDER / f"{running.job}{suffix}"
+
+
+class LimitWarnings(Component):
+    """Sends a job its warning signal before its time limit, once."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self._jobs = jobs
+        self._seen: set[str] = set()
+
+    async def run(self) -> None:
+        await self._jobs.wait_life()
+        while True:
+            await asyncio.sleep(TICK_S if self._jobs.live else 2 * TICK_S)
+            await self.look(time.time())
+
+    async def look(self, now_at: float) -> None:
+        """Send the signals that are due."""
+        wanting = [
+            one for one in self._jobs.live.values() if one.warning and one.is_attempt and one.state in ("running", "stopped")
+        ]
+        seen, self._seen = self._seen, {one.key for one in wanting}
+        for running in wanting:
+            late_s, mark = now_at - _warning_at(running), self._jobs.paths.jobs / running.key / WARNED_FILE
+            if late_s < 0 or running.is_frozen or running.is_leaving or running.eviction or running.exit or mark.exists():
+                continue
+            assert running.warning is not None
+            was_warned_elsewhere = running.may_be_restored and running.key not in seen and late_s > STALL_S
+            try:
+                if not was_warned_elsewhere:
+                    await self._jobs.signal(running, running.warning.number, tree=running.warning.to_all)
+                mark.touch()
+            except (XosError, OSError) as error:
+                log.info("the warning of %s is not confirmed: %s", running.key, error)
+
+
+def _warning_at(running: RunningAttempt) -> float:
+    """Return when a job's warning is due. `started_at` includes the time on former nodes, and `Use.ends_at` a reservation's end."""
+    if running.warning is None or not running.use.ends_at:
+        return math.inf
+    wall_s = min(running.wall_s or math.inf, running.use.ends_at - running.started_at)
+    return running.started_at + running.suspension.ended_s + running.warning.after_s(wall_s)
 
 
 def _wait_for_agent(running: RunningAttempt) -> Wait | None:

@@ -382,7 +382,7 @@ def end_all(paths: NodePaths, say: Callable[[str], None]) -> None:
             _forget(paths, record)
 
 
-async def unsent_warning(paths: NodePaths, vo: str) -> str:
+async def unsent_warning(paths: NodePaths, vo: str, flush_s: float = FLUSH_S) -> str:
     """Give a VO's own mount a moment to send its data before the node stops. Return a warning about the rest; "" if there is none."""
     try:
         peer = await rpc.connect_unix(paths.mount_socket(vo))
@@ -390,7 +390,7 @@ async def unsent_warning(paths: NodePaths, vo: str) -> str:
         return ""
     try:
         with contextlib.suppress(XosError):  # the status tells how far it got
-            await peer.call("fs.flush", timeout_s=FLUSH_S)
+            await peer.call("fs.flush", timeout_s=flush_s)
         status = await peer.call("fs.status", timeout_s=FLUSH_S)
     except XosError as error:
         return f"warning: the mount of VO {vo} does not say whether all written data was sent: {error.message}"

@@ -47,6 +47,7 @@ EXAMPLES = {
     "--keep": "10m",
     "--lost-after": "2h",
     "--requeue-signal": "10",
+    "--signal": "all:USR1@5m",
     "--check": "true --always",
     "--check-every": "5s --check true --always",
     "--image": "py",

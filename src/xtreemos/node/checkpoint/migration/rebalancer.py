@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +89,7 @@ class Rebalancer:
         """By VO, the length and the end of the pause."""
         self._backoffs: dict[str, tuple[int, float]] = {}
         """By attempt, how many moves have frozen it in vain, and when the next one may be tried."""
+        self._spared: list[str] = []
         self._clearing = asyncio.Lock()
         self._beside = Tasks()
 
@@ -113,6 +114,9 @@ class Rebalancer:
 
     def _here(self) -> list[RunningAttempt]:
         return [one for one in self._jobs.live.values() if _is_here(one)]
+
+    def _is_free(self, running: RunningAttempt) -> bool:
+        return _is_here(running) and running.key not in self._spared
 
     async def _measure(self) -> None:
         groups = {one.key: self._jobs.group_of(one).v2 for one in self._here() if not one.array}
@@ -140,7 +144,7 @@ class Rebalancer:
         """Try once to move each job away, or those of one VO. Returns rows `{job, user, node, stays}`: where it is, and why if that is here."""
         async with self._clearing:
             jobs = [one for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo) and not (is_retry and self._backs_off(one))]
-            return [await self._send_away(one) for one in jobs if _is_here(one)]  # a job may move or end while those before it move
+            return [await self.send_away(one) for one in jobs if self._is_free(one)]  # a job may move or end while those before it move
 
     def begin_clearing(self, vo: str) -> asyncio.Task[None]:
         """Try again and again, until the task is cancelled: what stands in a job's way may end, and other nodes get room."""
@@ -151,7 +155,17 @@ class Rebalancer:
             await self.clear(vo, is_retry=True)
             await asyncio.sleep(CLEAR_AGAIN_S)
 
-    async def _send_away(self, running: RunningAttempt) -> dict[str, Any]:
+    @contextlib.contextmanager
+    def sparing(self, running: RunningAttempt) -> Iterator[None]:
+        """Begin no migration of a job during the block, whose caller decides on that."""
+        self._spared.append(running.key)
+        try:
+            yield
+        finally:
+            self._spared.remove(running.key)
+
+    async def send_away(self, running: RunningAttempt) -> dict[str, Any]:
+        """Try once to move a job away, and return its row of `clear`."""
         row = {"job": running.job, "user": running.user, "node": self._jobs.node, "stays": ""}
         try:
             if self._jobs.spec_of(running).named_node == self._jobs.node:
@@ -178,7 +192,7 @@ class Rebalancer:
 
     async def _balance(self, now_s: float) -> None:
         settled = [one for one in self._here() if one.attempt != SANDBOX and not one.part and now_s - self._since_s.get(one.key, now_s) >= SETTLED_S]
-        settled = [one for one in settled if not self._backs_off(one)]
+        settled = [one for one in settled if self._is_free(one) and not self._backs_off(one)]
         for vo in {one.vo for one in settled}:
             facts = self._jobs.facts(vo)
             own = _site(Candidate(self._jobs.node, "", 0, self._jobs.free, facts=dict(facts)))

@@ -217,6 +217,8 @@ class MigrationSource:
             await self._check_followed(running)  # a wait during the turn would delay the job's checkpoints and connections
         if running.exit is not None:
             raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
+        if running.eviction:  # on another node, the exit of a warned program would count as its result
+            raise NotMoved(f"node {self._node} is ending job {running.job}")
         async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):

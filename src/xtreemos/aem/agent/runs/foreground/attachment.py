@@ -122,6 +122,8 @@ class Attachment:
         self.fenced_s = -math.inf
         """In an outage: when the attempt's lease has certainly expired."""
         self.clock = RemoteClock()
+        self.save_wanted = asyncio.Event()
+        """Set when the departing node of a part asks for a checkpoint of the whole job."""
         self._ending_signal = 0, -math.inf  # the latest signal that ends programs, and when it was sent
         self._end: dict[str, Any] | None = None
         self._signals: deque[dict[str, Any]] = deque(maxlen=SIGNALS_MAX)  # events, numbered, that jobd may not have yet
@@ -241,8 +243,11 @@ class Attachment:
             else:
                 end = ends.of_record(record, is_part=self.spec.part is not None)
                 if end is ends.End.LOST or (end is ends.End.REFUSED and self._retryable):
-                    why = f"node {self.node} lost the job ({record.get('reason')})"
-                    return Lost(why, frozenset({self.node}), time.monotonic(), is_failed_start=end is ends.End.REFUSED)
+                    reason = str(record.get("reason"))
+                    why = reason if ends.is_planned(reason) else f"node {self.node} lost the job ({reason})"
+                    return Lost(
+                        why, frozenset({self.node}), time.monotonic(), is_failed_start=end is ends.End.REFUSED, reason=reason
+                    )
                 if (to := moved_to(record)) is None:
                     return record
                 self._placement = Placement(to.node, self.placement.call, self.placement.attempt + 1, arrives=to.arrives)
@@ -302,6 +307,8 @@ class Attachment:
             await self._events.put(Message(left_line(body), for_person=True))
         elif kind == "waits":
             self.clock.note(msgspec.convert(body, Report), self.placement.attempt, time.monotonic())
+        elif kind == "save":
+            self.save_wanted.set()
         elif kind == "node-stops":
             self._node_stops = True
         elif kind == "message":

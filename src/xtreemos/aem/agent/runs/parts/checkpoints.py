@@ -226,6 +226,8 @@ class PartCheckpoints:
             await asyncio.sleep(LOOK_S)
             now_s, paused_s = time.monotonic(), run.paused_s
             schedule.move_limit(began_s + wall_s + paused_s)
+            if run.take_save_request():
+                schedule.make_due(now_s)
             if run.is_ending or not (schedule.due_s <= now_s or schedule.is_last_due(now_s, lambda: 0)):
                 continue
             self._frozen_s = math.inf

@@ -19,6 +19,7 @@ from xtreemos.aem.agent.runs.parts.specs import part_of
 from xtreemos.aem.agent.runs.parts.wide import Announcer
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.durability import needs_sync
+from xtreemos.aem.recovery import ends
 from xtreemos.aem.recovery.machine import Lost
 from xtreemos.aem.roster import Roster
 from xtreemos.aem.status import JobStatus
@@ -123,6 +124,13 @@ class PartGroup:
         """Return the id and the node of each part that runs, by its number."""
         return {index: JobStatus(job=run.token, node=run.node) for index, run in self._runs.items() if index in self._living}
 
+    def take_save_request(self) -> bool:
+        """Tell whether a departing node has asked for a checkpoint since the last call."""
+        asking = [run.save_wanted for run in self._runs.values() if run.save_wanted.is_set()]
+        for wanted in asking:
+            wanted.clear()
+        return bool(asking)
+
     def usage(self) -> dict[str, Any]:
         """Return the nodes and the usage of the parts, as fields of `PartsEnd`."""
         records = self._records.values()
@@ -194,8 +202,9 @@ class PartGroup:
         if run.loss is not None and self.loss is None:
             self.is_ended_by_loss = is_cause and self._outcome is None
         if run.loss is not None and self.loss is None and (self.spec.retry or self.is_ended_by_loss):
-            why = f"node {run.node} died or was cut off while it ran part p{index}"
-            self.loss = Lost(why, frozenset(self.nodes), run.loss.since_s)
+            reason = run.loss.reason if ends.is_planned(run.loss.reason) else ""
+            why = reason or f"node {run.node} died or was cut off while it ran part p{index}"
+            self.loss = Lost(why, frozenset(self.nodes), run.loss.since_s, reason=reason)
         if is_cause:  # before anything is awaited: the other parts may end well meanwhile
             self._reason = record
         if run.loss is not None and self.spec.retry:  # the others would only print errors, and start again
@@ -258,6 +267,8 @@ class PartGroup:
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         """Signal the parts that run the program; before they do, a signal that ends programs calls the job off."""
+        if number == checkpoint_rules.SAVE_SIGNAL:
+            self._runs[min(self._runs)].save_wanted.set()
         if not self.joined.is_set():
             if number in ENDING_SIGNALS:
                 self._joining.cancel()
