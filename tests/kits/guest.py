@@ -1,7 +1,7 @@
 """A virtual machine with Debian's stock kernel and systemd, in qemu without KVM and without a network. `tools/machines/guest.sh` builds its disk.
 
 The host reaches the guest by one ssh connection over a serial port, and each command is a session of that connection. The guest's clock counts
-instructions, so a busy host causes no timeout in there. The disk is never changed: each boot starts from the same state.
+instructions, so a busy host causes no timeout in there. Each guest starts from the same state, on a private copy of the disk.
 
 `python -m kits.guest SUITE KIND` opens a root shell in a guest, and prints the value of XOS_GUEST with which tests use that guest meanwhile.
 """
@@ -101,16 +101,53 @@ def _two_sockets(memory_mib: int) -> Iterator[str]:
         yield from ("-numa", f"node,nodeid={node},memdev=m{node},cpus={2 * node}-{2 * node + 1}")
 
 
-def _qemu(folder: Path, console: Path, memory_mib: int) -> list[str]:
+def _qemu(folder: Path, disk: Path, console: Path, memory_mib: int) -> list[str]:
     return [
-        *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot", "-snapshot"),
+        *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot"),
         *("-accel", "tcg,tb-size=1024", "-icount", "shift=0,sleep=on", "-cpu", "Westmere", "-m", str(memory_mib)),
         *_two_sockets(memory_mib),
         *("-kernel", str(folder / "vmlinuz"), "-initrd", str(folder / "initrd.img"), "-append", KERNEL_OPTIONS),
-        *("-drive", f"file={folder}/disk.raw,format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci"),
+        *("-drive", f"file={disk},format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci"),
         *("-serial", f"file:{console}", "-device", "virtio-serial-pci"),
         *("-chardev", "stdio,id=control,signal=off", "-device", "virtserialport,chardev=control,name=control"),
     ]
+
+
+class OwnGuest(Guest):
+    """A guest whose qemu this process runs, as the proxy of the ssh connection."""
+
+    def __init__(self, control: Path, qemu: list[str], *, key: Path, console: Path) -> None:
+        super().__init__(control)
+        proxy = f"ProxyCommand={shlex.join([*DIES_WITH_PARENT, *qemu])}"
+        options = (proxy, "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR", *KEEPALIVE, "BatchMode=yes")
+        self._master = [*DIES_WITH_PARENT, "ssh", "-F", "none", "-MNS", str(control), "-i", str(key)]
+        self._master += [*(word for option in options for word in ("-o", option)), "root@guest"]
+        self._console = console
+        self._ssh: subprocess.Popen[bytes] | None = None
+
+    def boot(self) -> None:
+        """Start qemu, and wait until the guest takes commands."""
+        self.control.unlink(missing_ok=True)
+        ssh = self._ssh = subprocess.Popen(self._master, stdin=subprocess.DEVNULL, start_new_session=True)
+        until(lambda: self.control.exists() or ssh.poll() is not None, f"the boot; see {self._console}", BOOT_S)
+        assert ssh.poll() is None, f"the guest did not boot; see {self._console}"
+
+    def power_off(self) -> None:
+        """Let systemd shut the guest down. The connection has no end of its own on a serial port, so it lasts until qemu exits."""
+        assert self._ssh is not None
+        self.sh("systemctl poweroff")  # the session may end before the command
+        self._ssh.wait(BOOT_S)
+        assert "Power down" in self._console.read_text(errors="replace"), f"the shutdown was cut short; see {self._console}"
+
+    def cut_power(self) -> None:
+        """End qemu at once."""
+        if self._ssh is not None:
+            self._ssh.terminate()
+            try:
+                self._ssh.wait(20)
+            except subprocess.TimeoutExpired:
+                self._ssh.kill()
+                self._ssh.wait()
 
 
 @contextlib.contextmanager
@@ -120,25 +157,19 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
         yield Guest(Path(kept))
         return
     folder = _built(suite, kind)
-    console = folder / f"console-{os.environ.get('PYTEST_XDIST_WORKER', 'main')}.log"
-    qemu = [*DIES_WITH_PARENT, *_qemu(folder, console, 2048 if kind == "package" else 6144)]
-    options = (f"ProxyCommand={shlex.join(qemu)}", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR")
-    with tempfile.TemporaryDirectory(prefix="xos-guest-") as sockets:
-        guest = Guest(Path(sockets, "ssh"))
-        master = ["ssh", "-F", "none", "-MNS", str(guest.control), "-i", str(folder / "id_ed25519")]
-        master += [word for option in (*options, *KEEPALIVE, "BatchMode=yes") for word in ("-o", option)]
-        with subprocess.Popen([*DIES_WITH_PARENT, *master, "root@guest"], stdin=subprocess.DEVNULL, start_new_session=True) as ssh:
-            try:
-                until(lambda: guest.control.exists() or ssh.poll() is not None, f"the boot; see {console}", BOOT_S)
-                assert ssh.poll() is None, f"the guest did not boot; see {console}"
-                guest.out("systemctl is-system-running --wait || { systemctl --failed; false; }")
-                yield guest
-            finally:
-                ssh.terminate()
-                try:
-                    ssh.wait(20)
-                except subprocess.TimeoutExpired:
-                    ssh.kill()
+    worker = os.environ.get("PYTEST_XDIST_WORKER", "main")
+    console = folder / f"console-{worker}.log"
+    with tempfile.TemporaryDirectory(prefix="xos-guest-") as sockets, tempfile.TemporaryFile(dir=folder) as copy:
+        disk = Path(f"/proc/{os.getpid()}/fd/{copy.fileno()}")  # it has no name, so a killed run leaves nothing
+        subprocess.run(["cp", "--sparse=always", folder / "disk.raw", disk], check=True)
+        qemu = _qemu(folder, disk, console, 2048 if kind == "package" else 6144)
+        guest = OwnGuest(Path(sockets, "ssh"), qemu, key=folder / "id_ed25519", console=console)
+        try:
+            guest.boot()
+            guest.out("systemctl is-system-running --wait || { systemctl --failed; false; }")
+            yield guest
+        finally:
+            guest.cut_power()
 
 
 def main(suite: str, kind: str) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kits import institute, protection
-from kits.guest import booted
+from kits.guest import OwnGuest, booted
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 second_guest = pytest.mark.xdist_group("second")
@@ -501,7 +501,7 @@ def test_the_core_node_is_wiped_and_restored_from_its_nightly_backup_under_writi
     nightly = json.loads(node.out(f"xos core backups --from {vault} --json"))[1]["id"]
     assert "can be restored" in node.out(f"xos core restore --from {vault} --trial")
 
-    node.out("systemctl stop xtreemos; rm -r /var/lib/xtreemos")
+    node.out("xos down; systemctl stop xtreemos; rm -r /var/lib/xtreemos")
     assert f"backup {nightly} has node n1" in node.out(f"xos core restore --from {vault}")
     assert node.out("systemctl is-active xtreemos; ps -o unit= $(pgrep -f '[m] xtreemos.node.xosd')") == "active\nxtreemos.service"
     assert node.out("stat -c %a /var/lib/xtreemos") == "755"
@@ -516,9 +516,34 @@ def test_the_core_node_is_wiped_and_restored_from_its_nightly_backup_under_writi
     assert re.search(r"the only core node: .* without a backup", node.sh("xos health").stdout)
 
 
+@pytest.mark.integrity
+def test_poweroff_under_a_checkpointed_job_loses_none_of_its_work(node):
+    """The job's word is only in its memory, and no periodic checkpoint is due, so only the shutdown can have saved it."""
+    if not isinstance(node, OwnGuest):
+        pytest.skip("the guest of XOS_GUEST must stay up")
+    script = (
+        "echo ready; word=$RANDOM$RANDOM; echo $word; until test -e boots; do echo $((++i)) >>steps; sleep 0.5; done; echo $word $i"
+    )
+    job = begin(node, script, options="--checkpoint-every 1h")
+    node.wait(f"{RUN} -- grep -qx 3 steps")
+    word, done = node.out(f"xos logs --stdout {job}").split()[1], len(node.out(f"{RUN} -- cat steps").split())
+    assert job not in node.out("xos checkpoint")
+
+    node.power_off()
+    node.boot()
+    node.sh("systemctl is-system-running --wait; xos logout")
+    node.wait(f"echo {PASSWORD} | xos login carol@physics --password-stdin")
+    node.wait(f"{RUN} -- touch boots")
+    node.out(f"xos wait {job}")
+    steps = node.out(f"{RUN} -- cat steps").split()
+    assert node.out(f"xos logs --stdout {job}").split() == ["ready", word, word, steps[-1]]
+    assert steps == [str(number + 1) for number in range(max(len(steps), done))]
+    assert (row(node, job).get("losses", 0), row(node, job)["restarts"]) == (0, 1)
+
+
 def test_systemctl_stop_leaves_no_process_of_the_node(node):
     """The last test, since the node stays down. A job that calls `xos` gets an agent, which outlives xosd."""
-    begin(node, "xos ps; echo ready; sleep 1000")
+    begin(node, "xos ps; echo ready; sleep 1000", options="--always")
     node.out("systemctl stop xtreemos")
     assert (
         node.out("grep populated /sys/fs/cgroup/xtreemos-n1/cgroup.events; ip xfrm policy; nft list tables | sed -n /xtreemos/p")
