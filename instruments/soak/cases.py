@@ -137,6 +137,7 @@ CASES = (
     Case("power-cuts", f"{T5}/faults/test_power_cuts.py", 70),
     Case("power-cuts-xfs", f"{SOAK_PACKAGES} && XOS_LAB_DISKS=xfs {T5}/faults/test_power_cuts.py", 70),
     Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
+    Case("on-demand", f"XOS_SOAK_S=<1200|120> XOS_SIM_FIRST={DAY} {OWN_T5}/vo/test_pools_soak.py -rP", 90, 40),
     Case("groups", f"{T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
     Case("services", f"XOS_SOAK_S=<600|40> XOS_SIM_FIRST={DAY} {T5}/network/test_services_soak.py", 40, 20),
 

@@ -87,6 +87,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
     "account": ("machine.account", "app", table.MACHINE),
     "cluster": ("machine.cluster", "app", table.MACHINE),
     "core": ("machine.core", "app", table.ADMINISTRATION),
+    "pool": ("machine.pool", "app", table.ADMINISTRATION),
     "site": ("site", "app", table.ADMINISTRATION),
     "lab": ("lab", "app", table.ADMINISTRATION),
     "completion": ("completion.command", "completion", table.HELP),

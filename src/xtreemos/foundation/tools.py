@@ -7,8 +7,10 @@ looked for along PATH. Must not know what the programs are for.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
+import stat
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +20,7 @@ from xtreemos.foundation import platform
 from xtreemos.foundation.distribution import local_hint
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+LINKS_MAX = 40
 _ON_LINUX = "use a Linux machine with an x86-64 or arm64 processor"
 
 
@@ -142,3 +145,43 @@ def native(name: str) -> Path | None:
     root = checkout()
     folder = root / "build/bin" if root else (Path(__file__).parents[1] / "native").resolve()  # a link in the packages
     return folder / name if platform.HAS_LINUX_CALLS and os.access(folder / name, os.X_OK) else None
+
+
+def why_unusable(script: str) -> str:
+    """Return why a daemon does not run an owner's script, as words that follow its name; "" if it does.
+
+    The script has the daemon's privileges, so no other user may be able to change or replace it.
+    """
+    path = Path(script)
+    if not path.is_absolute():
+        return "is not named by an absolute path"
+    try:
+        real = path.resolve(strict=True)
+        found = [one.lstat() for one in _hops(path)]
+    except (OSError, RuntimeError, ValueError):
+        return "does not exist, or cannot be reached"
+    if not (real.is_file() and os.access(real, os.X_OK)):
+        return "is no executable file"
+    if any(one.st_uid not in (0, os.geteuid()) or _is_open_to_others(one.st_mode) for one in found):
+        return "can be changed by other users, or lies below a directory that can"
+    return ""
+
+
+def _hops(path: Path) -> list[Path]:
+    """Return every directory, symbolic link and file that the resolution of an absolute path passes. Raises OSError."""
+    here, names, hops, links = Path("/"), list(path.parts), list[Path](), 0
+    while names:
+        name = names.pop(0)
+        hops.append(step := here.parent if name == ".." else here / name)
+        if not step.is_symlink():
+            here = step
+        elif (links := links + 1) > LINKS_MAX:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+        else:
+            names[:0] = step.readlink().parts
+    return hops
+
+
+def _is_open_to_others(mode: int) -> bool:
+    """In a directory with the sticky bit, others cannot replace an entry."""
+    return bool(mode & 0o022) and not stat.S_ISLNK(mode) and not (stat.S_ISDIR(mode) and mode & stat.S_ISVTX)

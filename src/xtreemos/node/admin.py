@@ -78,6 +78,7 @@ from xtreemos.vo.records.grid_file import VoEntry, load_grid
 
 if TYPE_CHECKING:  # only heads load these (`node/head_modules.py`)
     from xtreemos.node.backup.schedule import Schedule
+    from xtreemos.node.pools.service import Pools
 
 CREATED_S = 600.0  # a new VO's services start together with its file servers, which takes minutes on an overloaded machine
 FOUNDED_S = 60.0  # the services of a VO that was just joined answer by then
@@ -147,6 +148,18 @@ class Admin(Component):
     async def startup(self) -> None:
         self.node.add_server(await rpc.serve_unix(self.node.paths.admin_socket, self._methods_of_root(), mode=0o600, allowed_uid=os.geteuid()))
 
+    async def serve_vo(self, runtime: VoRuntime) -> None:
+        if runtime.vo in self.node.config.transient_in:
+            from xtreemos.node.pools.leaving import leave_when_asked  # other nodes do not need it
+
+            features, vo = self._features, runtime.vo
+            leaving = leave_when_asked(
+                lambda: vo in features.detached.by_vo and features.detached.by_vo[vo].is_asked_to_leave,
+                lambda: any(one.vo == vo and one.exit is None for one in features.jobs.live.values()),
+                lambda: self._leave_vo(runtime, drains=True, is_lossless=True),
+            )
+            self.node.spawn(leaving, f"leave {vo} for its pool")
+
     def _methods_of_root(self) -> dict[str, Handler]:
         """Return the table of the socket that only uid 0 may use."""
         root: frozenset[CallerKind] = frozenset({"local"})
@@ -171,6 +184,9 @@ class Admin(Component):
             "backup.schedule": self._backup_schedule,
             "backup.unschedule": self._backup_unschedule,
             "backup.schedules": self._backup_schedules,
+            "pool.set": self._pool_set,
+            "pool.list": self._pool_list,
+            "pool.remove": self._pool_remove,
         }
         table = {name: after(self._wait_opened, handler) for name, handler in of_vos.items()}
         table |= {"status": self._status, "depart": self._depart, "health": self._health, **self._features.file_service.local_methods()}
@@ -335,6 +351,24 @@ class Admin(Component):
             raise NotFound(f"this node is no resource of VO {vo}", "see `xos status`")
         return runtime
 
+    def _pools(self, call: ServerCall) -> Pools:
+        vo = self._core_runtime(call).vo
+        if vo not in self._features.core.pools:
+            raise TryLater(f"the services of VO {vo} are starting", "try again")
+        return self._features.core.pools[vo]
+
+    async def _pool_set(self, call: ServerCall) -> Any:
+        """`pool.set {vo, pool, changes}` of root on a core node: creates a pool, or changes some fields of its `PoolSettings`."""
+        await self._pools(call).set(str(call.params.get("pool")), dict(call.params.get("changes") or {}))
+
+    async def _pool_list(self, call: ServerCall) -> Any:
+        """`pool.list {vo}` of root on a core node: rows `{pool, host, machines_max, machines, troubles, settings}`."""
+        return await self._pools(call).rows()
+
+    async def _pool_remove(self, call: ServerCall) -> Any:
+        """`pool.remove {vo, pool}` of root on a core node: forgets a pool that has no machines."""
+        await self._pools(call).remove(str(call.params.get("pool")))
+
     def _core_runtime(self, call: ServerCall) -> VoRuntime:
         runtime = self._runtime(call)
         if runtime.secrets is None:
@@ -421,12 +455,16 @@ class Admin(Component):
         With `within_s` the jobs leave as in `depart`, whose answer is added as `departure`.
         With `lossless` the node stays and raises `holds-data` if there are such files, or output of jobs that has no copy in a home.
         """
-        node, features = self.node, self._features
         vo = check_vo(str(call.params.get("vo")))
-        if vo in node.unserved:
+        if vo in self.node.unserved:
             self._forget(vo)
             return {"vo": vo, "told": False, "unwritten": ""}
-        runtime = self._runtime(call)
+        drains, is_lossless = bool(call.params.get("drain")), bool(call.params.get("lossless"))
+        within_s = None if call.params.get("within_s") is None else _seconds(call, "within_s")
+        return await self._leave_vo(self._runtime(call), drains=drains, is_lossless=is_lossless, within_s=within_s)
+
+    async def _leave_vo(self, runtime: VoRuntime, *, drains: bool, is_lossless: bool, within_s: float | None = None) -> Any:
+        node, features, vo = self.node, self._features, runtime.vo
         if runtime.secrets is not None:
             raise UsageError(
                 f"node {node.config.name} is a core node of VO {vo} and cannot leave: the VO's services and names of files are here",
@@ -436,14 +474,14 @@ class Admin(Component):
         features.detached.by_vo[vo].wake()  # its manager hears of it at once
         try:
             departure = None
-            if call.params.get("within_s") is not None:
+            if within_s is not None:
                 with features.availability.departing(vo):
-                    departure = await self._departure("left the VO", _seconds(call, "within_s"), vo=vo)
-            elif call.params.get("drain"):
+                    departure = await self._departure("left the VO", within_s, vo=vo)
+            elif drains:
                 await self._drain(vo)
             else:
                 await eviction.end_jobs(features.jobs, vo, f"node {node.config.name} left the VO")
-            if is_lossless := call.params.get("lossless"):
+            if is_lossless:
                 await vo_purge.wait_output_saved(node.paths, vo)
             elif node.config.rootless is not None and node.config.files == "grid" and not runtime.is_out:
                 with contextlib.suppress(vo_purge.HoldsData):  # `life.keep_output` takes the rest

@@ -26,6 +26,9 @@ from xtreemos.vo.records.grid_file import NoGrid
 
 TRANSFERS = 32
 OVERBOOK_MAX = 1000
+POOL_MACHINES_MAX = 1000
+POOL_S_MIN = {"idle_s": 10, "start_s": 60, "silence_s": 30}
+POOL_S_MAX = 7 * 86400
 
 
 class Exposed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,6 +48,20 @@ class SharedConsole(msgspec.Struct, frozen=True, kw_only=True):
     origin: str
     certificate: str = ""
     key: str = ""
+
+
+class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `xos pool set`."""
+
+    start: str
+    stop: str
+    machines_max: Annotated[int, msgspec.Meta(ge=0, le=POOL_MACHINES_MAX)]
+    idle_s: Annotated[int, msgspec.Meta(ge=POOL_S_MIN["idle_s"], le=POOL_S_MAX)] = 300
+    start_s: Annotated[int, msgspec.Meta(ge=POOL_S_MIN["start_s"], le=POOL_S_MAX)] = 600
+    silence_s: Annotated[int, msgspec.Meta(ge=POOL_S_MIN["silence_s"], le=POOL_S_MAX)] = 600
+    empties: bool = True
+    owner: str = ""
+    labels: list[str] = []
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +144,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """VOs that get another amount than that."""
     transient_in: dict[str, int] = {}
     """The VOs in which this node is transient, with the seconds of silence after which each removes it. `xos join` writes this entry."""
+    pools: dict[str, dict[str, PoolSettings]] = {}
+    """By VO and name, the pools whose programs this core node runs. `xos pool set` writes this entry."""
     disks: list[str] = []
     """Folders on further disks for the VOs' files; each VO has one of its own in them. Files lie there: one is taken out only when its disk is gone for good."""
     tmp_bytes: int = -1

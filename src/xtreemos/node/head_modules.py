@@ -10,6 +10,7 @@ from xtreemos.aem.manager import driver
 from xtreemos.fabric.store import deletion, ledger
 from xtreemos.node.backup import core_record, schedule
 from xtreemos.node.core import guarding, old_logins, recovery, sealing, transient_nodes
+from xtreemos.node.pools import service as pools
 from xtreemos.node.sites import registry
 from xtreemos.node.vo import applications, excerpt_server
 from xtreemos.vo.cda import server
@@ -32,6 +33,7 @@ __all__ = [
     "old_logins",
     "outbox",
     "personal_data",
+    "pools",
     "recovery",
     "registry",
     "schedule",

@@ -70,6 +70,7 @@ CONSENTS = {"join", "vo invite", "vo approve"}
 """These have --yes for another reason."""
 REVERSIBLE = {
     "folder remove": "folder add",
+    "pool remove": "pool set",
     "cluster remove": "cluster join",
     "cluster leave": "cluster join",
     "cluster dissolve": "cluster join",

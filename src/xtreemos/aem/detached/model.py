@@ -633,6 +633,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """By user, the room that stays empty on the node for a waiting job. The node charges it like an unused reservation."""
     failing: Count = 0
     """The number of members whose jobs fail at once on the node, and run elsewhere (`aem/manager/scheduling/node_blocklist.py`)."""
+    leave: bool = False
+    """The node's pool asks it to leave the VO. Only a transient node obeys, for as long as the replies repeat the request."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

@@ -54,6 +54,7 @@ from xtreemos.aem.manager.events import (
 from xtreemos.aem.manager.machine import Machine
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Incoming, LeaseLike, Port, Stored, orders_subject
 from xtreemos.aem.manager.role import LISTINGS
+from xtreemos.aem.manager.scheduling import pool_demand
 from xtreemos.aem.manager.signed import Submission, peek_spec, reason_of
 from xtreemos.aem.manager.sites.calls import Calls
 from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers
@@ -694,6 +695,11 @@ class ManagerDriver:
         """See `Directory.silent_among`; None unless this one leads."""
         machine = self._leader.machine if self._leader and self.leads else None
         return machine.directory.silent_among(names, self.clock_s()) if machine else None
+
+    def survey_pool(self, asked: pool_demand.Question) -> pool_demand.Survey | None:
+        """See `Machine.survey_pool`; None unless this one leads."""
+        machine = self._leader.machine if self._leader and self.leads else None
+        return machine.survey_pool(asked) if machine else None
 
     def free_capacity(self) -> list[tuple[dict[str, Any], Resources]]:
         """Return the facts and the free capacity of the nodes that would start a job; nothing while standing by."""

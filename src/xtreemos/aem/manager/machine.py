@@ -82,7 +82,7 @@ from xtreemos.aem.manager.events import (
 )
 from xtreemos.aem.manager.listings import Listings, Sources, marked, number_of
 from xtreemos.aem.manager.node_directory import Directory
-from xtreemos.aem.manager.scheduling import cap_enforcement, owner_hours
+from xtreemos.aem.manager.scheduling import cap_enforcement, owner_hours, pool_demand
 from xtreemos.aem.manager.scheduling.scheduler import Context, Scheduler
 from xtreemos.aem.manager.scheduling.service_spread import ServiceSpread
 from xtreemos.aem.manager.sites.host import as_guest
@@ -577,7 +577,14 @@ class Machine:
         anchors = [parallel.anchor_silence_s(self._jobs.get(job), attempt, self._nodes, self._now_s) for job, attempt in asked]
         preempt = self._scheduler.to_preempt(node, report.live)
         held, failing = self._scheduler.charged_on(node), self._scheduler.failing.members_on(node.name)
-        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held, failing=failing)))
+        leave = self._scheduler.pools.is_to_leave(node.name, self._now_s)
+        self._send.append(AnswerNode(reply, msgspec.structs.replace(message, anchors=anchors, preempt=preempt, held=held, failing=failing, leave=leave)))
+
+    def survey_pool(self, asked: pool_demand.Question) -> pool_demand.Survey | None:
+        """See `PoolDemand.survey`. None while the nodes have not had the time to report."""
+        if self.directory.silent_among((), self._now_s) is None:
+            return None
+        return self._scheduler.pools.survey(asked, self._live_nodes(), self._now_s)
 
     def _pass_fence(self, node: NodeView, fence: int) -> None:
         """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""

@@ -183,7 +183,7 @@ def health_script_path(text: str | None) -> str | None:
     """Read --health-script: an absolute path, "" for none, or None if it was not given."""
     if text in (None, "none"):
         return text and ""
-    from xtreemos.node.health.script import why_unusable
+    from xtreemos.foundation.tools import why_unusable
 
     if why := why_unusable(path := str(Path(str(text)).absolute())):
         raise UsageError(f"--health-script {path} {why}", "install it for example with: install -m 755 FILE /usr/local/sbin/")

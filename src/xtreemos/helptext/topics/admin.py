@@ -42,6 +42,17 @@ _VO: Final = {
     "xos vo recover": Details(
         Place.CORE_ROOT | Place.HEAD_ROOT, {"Restore the VO's lost state from the last backup": "xos vo recover physics"}
     ),
+    "xos pool": Details(None, {"List the machines that run on demand": "xos pool list"}),
+    "xos pool set": Details(
+        Place.CORE_ROOT,
+        {
+            "Rent up to 20 machines for waiting jobs": "xos pool set spot --start /usr/local/sbin/spot-start --stop /usr/local/sbin/spot-stop --machines 20",
+            "Keep idle machines for half an hour": "xos pool set spot --idle 30m",
+            "Stop each machine once its jobs have moved or ended": "xos pool set spot --machines 0",
+        },
+    ),
+    "xos pool list": Details(Place.CORE_ROOT, {"List the pools and their machines": "xos pool list"}),
+    "xos pool remove": Details(Place.CORE_ROOT, {"Remove the pool spot": "xos pool remove spot"}),
     "xos core": Details(None, {"Restore the only core node on a new machine": "xos core restore --from /mnt/vault"}),
     "xos core backups": Details(Place.NODE_ROOT, {"List the backups of the core node": "xos core backups --from /mnt/vault"}),
     "xos core restore": Details(

@@ -10,7 +10,9 @@ import functools
 import logging
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.aem.scheduling.rootless import PERSONAL_GRID
@@ -18,7 +20,7 @@ from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.link import Message
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import releases
 from xtreemos.foundation.util.async_tasks import wait_and_clear
@@ -30,7 +32,7 @@ from xtreemos.node.core import certificate, growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.core.store import FabricStore
-from xtreemos.node.jobs.service import guarded
+from xtreemos.node.jobs.service import NotForYou, guarded
 from xtreemos.node.renewing import renew
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.account import RevokedClients
@@ -42,6 +44,9 @@ from xtreemos.vo.pki.revocation import is_revocation, nats_revocations
 from xtreemos.vo.pki.topic_permissions import account_key
 from xtreemos.vo.records.grid_file import VoEntry
 from xtreemos.vo.records.sites import CORE_SITE
+
+if TYPE_CHECKING:  # only core nodes load it
+    from xtreemos.node.pools.service import Pools
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +85,8 @@ class CoreService(Component):
         self.system: SystemAccount | None = None
         self.fabric_disk: FabricDisk | None = None
         self.fabric_store: FabricStore | None = None
+        self.pools: dict[str, Pools] = {}
+        """By VO, once its services run."""
 
     async def startup(self) -> None:
         node, grid = self._node, self.grid
@@ -127,13 +134,25 @@ class CoreService(Component):
             **{f"cda.{name}": functools.partial(self._call_cda, name) for name in CDA_METHODS},
             "ping": guarded(anybody, _ping),
             "grid.facts": guarded(anybody, self._grid_facts),
+            "pool.survey": guarded(frozenset({"node"}), self._survey_pool),
         }
+
+    async def _survey_pool(self, call: ServerCall) -> Any:
+        """`pool.survey` of a core node: answers a `pool_demand.Question` with a `Survey`; nil unless this node's job manager can tell."""
+        runtime = self._node.vos[call.caller.vo]
+        if runtime.headed_by(call.caller) != CORE_SITE:
+            raise NotForYou(f"{call.caller} is no core node")
+        from xtreemos.aem.manager.scheduling.pool_demand import Question  # only heads load the manager
+
+        asked = params_as(call, Question)
+        return msgspec.to_builtins(runtime.manager.survey_pool(asked)) if runtime.manager else None
 
     async def _answer_ailment(self, _message: Message) -> bytes:
         return (self.fabric_disk.told.users if self.fabric_disk is not None else "").encode()
 
     async def _serve(self, runtime: VoRuntime) -> None:
         from xtreemos.node.core import guarding, old_logins, sealing, transient_nodes
+        from xtreemos.node.pools.service import Pools
 
         node = self._node
         assert self.grid is not None
@@ -159,6 +178,8 @@ class CoreService(Component):
         node.spawn(_disconnect_revoked(runtime, self.system), f"revoked clients {runtime.vo}")
         node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
         node.spawn(transient_nodes.remove_silent_for_ever(runtime), f"transient nodes {runtime.vo}")
+        pools = self.pools[runtime.vo] = Pools(node, runtime, (await runtime.wait_cda()).desk)
+        node.spawn(pools.run(), f"pools {runtime.vo}")
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:
         """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""

@@ -297,7 +297,7 @@ class NodeJobs:
         self._tasks: asyncio.TaskGroup | None = None
         self._teller = Teller()
         self._announcing: set[asyncio.Event] = set()
-        self._manager_moves = False
+        self._manager_moves = self.is_asked_to_leave = False
         self._preempt: Collection[Key] = ()
         self._wanted: tuple[Wanted, ...] = ()
         self._has_held_room = False
@@ -844,7 +844,7 @@ class NodeJobs:
         await self._take_verdict(report, reply)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
         self._manager_moves, self._wanted, self._preempt = reply.moves, reply.wanted, reply.preempt
-        self.failing_members = reply.failing
+        self.failing_members, self.is_asked_to_leave = reply.failing, reply.leave
         self._teller.hear(reply)
         if reply.held or self._has_held_room:
             self._has_held_room = bool(reply.held)

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import logging
 import math
 import os
 import signal
-import stat
 import subprocess
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation.clocks import span
-from xtreemos.foundation.tools import ending_with_us
+from xtreemos.foundation.tools import ending_with_us, why_unusable
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig
 
@@ -27,49 +24,8 @@ LOOK_S: Final = 2.0
 """A changed setting is noticed within this time."""
 OUTPUT_BYTES_MAX: Final = 1 << 20
 SAID_CHARS_MAX: Final = 120
-LINKS_MAX: Final = 40
 NOT_RUN: Final = "its health script has not finished yet"
 _ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
-
-
-def why_unusable(script: str) -> str:
-    """Return why the daemon does not run a file, as words that follow its name; "" if it does.
-
-    The script has the daemon's privileges, so no other user may be able to change or replace it.
-    """
-    path = Path(script)
-    if not path.is_absolute():
-        return "is not named by an absolute path"
-    try:
-        real = path.resolve(strict=True)
-        found = [one.lstat() for one in _hops(path)]
-    except (OSError, RuntimeError, ValueError):
-        return "does not exist, or cannot be reached"
-    if not (real.is_file() and os.access(real, os.X_OK)):
-        return "is no executable file"
-    if any(one.st_uid not in (0, os.geteuid()) or _is_open_to_others(one.st_mode) for one in found):
-        return "can be changed by other users, or lies below a directory that can"
-    return ""
-
-
-def _hops(path: Path) -> list[Path]:
-    """Return every directory, symbolic link and file that the resolution of an absolute path passes. Raises OSError."""
-    here, names, hops, links = Path("/"), list(path.parts), list[Path](), 0
-    while names:
-        name = names.pop(0)
-        hops.append(step := here.parent if name == ".." else here / name)
-        if not step.is_symlink():
-            here = step
-        elif (links := links + 1) > LINKS_MAX:
-            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-        else:
-            names[:0] = step.readlink().parts
-    return hops
-
-
-def _is_open_to_others(mode: int) -> bool:
-    """In a directory with the sticky bit, others cannot replace an entry."""
-    return bool(mode & 0o022) and not stat.S_ISLNK(mode) and not (stat.S_ISDIR(mode) and mode & stat.S_ISVTX)
 
 
 def _first_line(output: bytes) -> str:

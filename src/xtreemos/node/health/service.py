@@ -107,6 +107,8 @@ class Health(Component):
             found.add("fabric")
         if self._core.fabric_store is not None and self._core.fabric_store.differs:
             found.add("store-differs")
+        if (pools := self._core.pools.get(runtime.vo)) is not None and pools.has_trouble:
+            found.add("pool")
         return sorted(found)
 
     async def _of_head(self, call: ServerCall) -> Any:

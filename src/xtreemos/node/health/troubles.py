@@ -51,6 +51,7 @@ TROUBLES: Final = {
     "failing": Trouble(
         "warn", "jobs fail at once that run on other nodes", "read the output of such a job, and repair or pause the node"
     ),
+    "pool": Trouble("warn", "machines of a pool cannot be started or stopped", "`xos pool list` there names the cause", "nodes"),
     "unchecked": Trouble(
         "unknown",
         "the node cannot check itself",

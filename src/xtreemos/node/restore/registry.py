@@ -28,6 +28,7 @@ from xtreemos.node import daemons
 from xtreemos.node.config import NodeConfig, load_node
 from xtreemos.node.core import old_logins
 from xtreemos.node.core.certificate import renew_server_certificate
+from xtreemos.node.pools import record as pool_records
 from xtreemos.node.restore import growth
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.vo import backups
@@ -102,6 +103,7 @@ async def _restore_vo(state: NodePaths, config: NodeConfig, url: str, vo: str, d
         await old_logins.bar(pub, desk.now())
         users, ended = await desk.registry.users.all_held(), await old_logins.end_known(desk)
         await runtime.backup_schedule.note_restore()
+        await pool_records.note_restore(desk.registry)
         await runtime.audit.write(
             AuditRecord(int(time.time()), vo, old_logins.WHO, "core.restore", True, f"from backup {backup} of {day}")
         )

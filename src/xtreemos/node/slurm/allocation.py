@@ -28,11 +28,12 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.output.saved_output import unsaved
+from xtreemos.node.pools.supply import Report
 from xtreemos.node.rootless_config import Role
 from xtreemos.node.slurm.cards import VISIBLE
 from xtreemos.node.slurm.exchange import Exchange, end_mark
 from xtreemos.node.slurm.login import LoginNode
-from xtreemos.node.slurm.model import Report, time_left_s, why_to_end
+from xtreemos.node.slurm.model import time_left_s, why_to_end
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,8 @@ import msgspec
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
-from xtreemos.node.slurm.model import Door, Order, Report
+from xtreemos.node.pools.supply import Report
+from xtreemos.node.slurm.model import Door, Order
 
 log = logging.getLogger(__name__)
 

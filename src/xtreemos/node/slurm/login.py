@@ -17,12 +17,14 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.detached.launcher import Launcher
 from xtreemos.node.folders import store as folders
+from xtreemos.node.pools import supply
+from xtreemos.node.pools.supply import Report
 from xtreemos.node.rootless_config import Cluster
 from xtreemos.node.slurm import machine
 from xtreemos.node.slurm.commands import Slurm
 from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.forwarding import Forwarder
-from xtreemos.node.slurm.model import LIMIT_S_MAX, Door, Order, Report
+from xtreemos.node.slurm.model import LIMIT_S_MAX, Door, Order
 from xtreemos.node.vo.excerpt import Search
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.records.grid_file import split_endpoint
@@ -83,7 +85,7 @@ class LoginNode(Component):
         forwarder = Forwarder(listener, key, lambda host: _is_of_vo(runtime, host))
         try:
             while True:
-                look = machine.Look(self._is_wanted(runtime), await self._reports())
+                look = supply.Look(self._is_wanted(runtime), await self._reports())
                 for effect in self._machine.on(look, time.monotonic()):
                     if (result := await self._carry_out(runtime, effect)) is not None:
                         self._machine.on(result, time.monotonic())
@@ -105,9 +107,9 @@ class LoginNode(Component):
             return {}
 
     async def _carry_out(self, runtime: VoRuntime, effect: machine.Effect) -> machine.Event | None:
-        if isinstance(effect, machine.Submit):
+        if isinstance(effect, supply.Submit):
             return await self._submit(runtime)
-        if isinstance(effect, machine.Remove):
+        if isinstance(effect, supply.Remove):
             return await self._remove(runtime, effect)
         try:
             return machine.Polled(await asyncio.to_thread(self._slurm.queue, self._machine.keys), await self._reports())
@@ -115,7 +117,7 @@ class LoginNode(Component):
             log.warning("Slurm's queue cannot be read: %s", error)
             return machine.Polled({}, {}, error.message)
 
-    async def _submit(self, runtime: VoRuntime) -> machine.Submitted:
+    async def _submit(self, runtime: VoRuntime) -> supply.Submitted:
         key = ""
         try:
             invited = await runtime.ask_cda("personal_invite", {"life_s": LIMIT_S_MAX})
@@ -125,11 +127,11 @@ class LoginNode(Component):
             job = await asyncio.to_thread(self._slurm.submit, self._exchange.folder, key, self._cluster.setup)
         except (XosError, OSError) as error:
             log.warning("no pilot was submitted: %s", error)
-            return machine.Submitted(key, trouble=str(error))
+            return supply.Submitted(key, trouble=str(error))
         log.info("pilot %s is Slurm job %s", key, job)
-        return machine.Submitted(key, job)
+        return supply.Submitted(key, job)
 
-    async def _remove(self, runtime: VoRuntime, effect: machine.Remove) -> machine.Removed | None:
+    async def _remove(self, runtime: VoRuntime, effect: supply.Remove) -> supply.Removed | None:
         try:
             if not runtime.is_out:  # else the pilots have gone with this node
                 await runtime.ask_cda("personal_remove", {"token": effect.key})
@@ -140,4 +142,4 @@ class LoginNode(Component):
             log.warning("pilot %s is not removed yet: %s", effect.key, error)
             return None
         log.info("pilot %s has ended", effect.key)
-        return machine.Removed(effect.key)
+        return supply.Removed(effect.key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
@@ -36,14 +36,6 @@ class Door(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[str]
     port: int
     key: bytes
-
-
-class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """A pilot's word to the login node. It says `ended` only when its jobs are dead."""
-
-    phase: Literal["starting", "serving", "ended"]
-    has_worked: bool = False
-    trouble: str = ""
 
 
 class Listed(msgspec.Struct, frozen=True):

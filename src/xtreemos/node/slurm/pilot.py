@@ -24,13 +24,14 @@ from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.names import pilot_label
 from xtreemos.node.folders import store as folders
 from xtreemos.node.gpus import probe
+from xtreemos.node.pools.supply import Report
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless_config import Cluster, Role
 from xtreemos.node.slurm import cards, joining
 from xtreemos.node.slurm.commands import Slurm
 from xtreemos.node.slurm.exchange import Exchange, end_mark
 from xtreemos.node.slurm.forwarding import find_way
-from xtreemos.node.slurm.model import LIMIT_S_MAX, Report, SlurmError
+from xtreemos.node.slurm.model import LIMIT_S_MAX, SlurmError
 from xtreemos.vo.pki.tokens import parse_token
 
 log = logging.getLogger("xtreemos.node.slurm.pilot")

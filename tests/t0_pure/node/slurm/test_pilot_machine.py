@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric import gateway
+from xtreemos.node.pools.supply import Look, Remove, Removed, Report, Submit, Submitted
 from xtreemos.node.slurm import wire
-from xtreemos.node.slurm.machine import Look, Machine, Poll, Polled, Remove, Removed, Submit, Submitted
-from xtreemos.node.slurm.model import LIMIT_S_MAX, Listed, Report, SlurmError
+from xtreemos.node.slurm.machine import Machine, Poll, Polled
+from xtreemos.node.slurm.model import LIMIT_S_MAX, Listed, SlurmError
 
 WORKS = Report(phase="serving", has_worked=True)
 JOB = "JobId=5 QOS=(null) TimeLimit=01:00:00 MinMemoryCPU=1.50G"

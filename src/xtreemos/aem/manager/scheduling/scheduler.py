@@ -21,6 +21,7 @@ from xtreemos.aem.manager.scheduling.forecast import Clock
 from xtreemos.aem.manager.scheduling.foreground_queue import ForegroundQueue
 from xtreemos.aem.manager.scheduling.node_blocklist import NodeBlocklist
 from xtreemos.aem.manager.scheduling.parallel_start import ParallelStarts
+from xtreemos.aem.manager.scheduling.pool_demand import PoolDemand
 from xtreemos.aem.manager.scheduling.prefetch import TaskPrefetch
 from xtreemos.aem.manager.scheduling.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.scheduling.start_estimate import StartEstimates
@@ -79,7 +80,16 @@ class Scheduler:
         self.preemption = Preemption(self._accounts, self.queue, self._claims, context.gates, context.preempt_s)
         self.gaps = GapFilling(self._claims, context.preempt_s)
         self.outlook = StartEstimates(self.queue, self._claims, self._accounts, context.live_nodes)
+        self.pools = PoolDemand(self._lines_for_nodes)
         self._is_pool_stale = True
+
+    def _lines_for_nodes(self) -> Iterable[Sequence[Job]]:
+        """Yield the lines whose jobs a further node could start."""
+        for line in self.queue.lines():
+            job = line[0]
+            is_barred = job.hours_reason or self._capping.why_waiting(job) or self._accounts.is_spent(job.user, job.part.resources)
+            if self.queue.is_blocked(job) and not is_barred:
+                yield line
 
     def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], kept: Kept) -> Shortlist:
         if not self._table.is_large:

@@ -1,0 +1,48 @@
+"""A pool's start and stop programs."""
+
+import asyncio
+import os
+
+import pytest
+
+from xtreemos.errors import UsageError
+from xtreemos.node.pools import programs
+
+
+@pytest.fixture
+def program(tmp_path):
+    def written(script):
+        (path := tmp_path / "start").write_text(f"#!/bin/sh\n{script}\n")
+        path.chmod(0o755)
+        return str(path)
+
+    return written
+
+
+def test_a_program_gets_the_name_as_its_argument_and_the_token_as_its_input(program, tmp_path):
+    asyncio.run(programs.run(program(f'(echo "$*"; cat) >{tmp_path}/got'), "p-1", limit_s=30, token="xos1.secret"))
+    assert (tmp_path / "got").read_text() == "p-1\nxos1.secret\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "limit_s", "said"),
+    [
+        ("read t; echo first; echo bad $t >&2; exit 3", 30, "exited with 3: bad TOKEN$"),
+        ("exec sleep 1000", 0.1, "did not end within"),
+    ],
+)
+def test_a_failure_is_described_without_the_token(program, script, limit_s, said):
+    with pytest.raises(programs.ProgramFailed, match=said):
+        asyncio.run(programs.run(program(script), "p-1", limit_s=limit_s, token="xos1.secret"))
+
+
+@pytest.mark.parametrize("changed", ["start", "."])
+def test_a_program_that_others_can_replace_is_refused(program, tmp_path, changed):
+    path = program(f"touch {tmp_path}/ran")
+    assert programs.checked(path) == os.path.realpath(path)
+    (tmp_path / changed).chmod(0o777)
+    with pytest.raises(UsageError, match="changed by other users"):
+        programs.checked(path)
+    with pytest.raises(programs.ProgramFailed, match="changed by other users"):
+        asyncio.run(programs.run(path, "p-1", limit_s=30))
+    assert not (tmp_path / "ran").exists()
