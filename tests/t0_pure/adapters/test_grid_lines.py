@@ -9,6 +9,7 @@ import pytest
 
 from xtreemos.adapters.batch import commands, gridengine, gridlines, pbs, slurm
 from xtreemos.adapters.batch.options import Chosen
+from xtreemos.adapters.batch.words import Grid
 from xtreemos.aem import checkpoint_rules, options
 from xtreemos.aem.agent.commands import scripts
 from xtreemos.aem.agent.runs.parts import rollback_baseline
@@ -261,6 +262,12 @@ def test_the_signal_of_sbatch_is_the_warning_signal_of_the_job_or_its_parts(opti
     assert spec(f"--signal={option}").warning == warning
     driver = spec(f"-N2 --signal={option}")
     assert (driver.warning, definition_of(driver).warning, judged_program(driver)) == (None, warning, "/bin/bash")
+
+
+def test_with_nodes_of_earlier_releases_a_timer_in_the_script_sends_the_signal():
+    words = ["-t1", "--signal=B:USR1@15", "--wrap", "true"]
+    wanted = slurm.sbatch(words, None, "/", {}, Grid(has_warnings=lambda: False)).wanted
+    assert (prologue.signal_lines(60, 10, 15, to_script=True) in wanted.setup, "signal" in wanted.options) == (True, False)
 
 
 def test_the_timer_in_a_script_of_release_0_5_moves_with_the_limit():

@@ -191,7 +191,7 @@ def _allocation(chosen: Chosen, name: str, folder: str, caller: Mapping[str, str
         image=chosen.get("--container-image").replace("#", "/") or None,  # pyxis writes REGISTRY#IMAGE
         **need.fields,
     )
-    return _with_signal(job, chosen)
+    return _with_signal(job, chosen, grid)
 
 
 def _finished(wanted: Wanted, caller: Mapping[str, str]) -> Wanted:
@@ -201,7 +201,7 @@ def _finished(wanted: Wanted, caller: Mapping[str, str]) -> Wanted:
     return replace(wanted, setup=f"unset {' '.join(stale)}\n{wanted.setup}") if stale else wanted
 
 
-def _with_signal(job: Wanted, chosen: Chosen) -> Wanted:
+def _with_signal(job: Wanted, chosen: Chosen, grid: Grid) -> Wanted:
     """Return a job with the grid's warning signal for `--signal=[B:]SIGNAL[@SECONDS]`."""
     if not (text := chosen.get("--signal")):
         return job
@@ -210,6 +210,8 @@ def _with_signal(job: Wanted, chosen: Chosen) -> Wanted:
     if flags.upper().strip("BR"):
         raise UsageError(f"--signal={text[:40]} is not valid", "write for example --signal=B:USR1@60")
     signal, before_s = slurm_options.signal_number(name), number(seconds, "--signal", most=65535) if at else SIGNAL_BEFORE_S
+    if not grid.has_warnings():  # as release 0.5 does it
+        return replace(job, setup=job.setup + prologue.signal_lines(job.wall_s, signal, before_s, to_script="B" in flags.upper()))
     if "B" in flags.upper():
         return replace(job, options={**job.options, "signal": f"{signal}@{before_s}s"})
     return replace(job, options={**job.options, "signal": f"all:URG@{before_s}s"}, setup=job.setup + prologue.relay(signal))
