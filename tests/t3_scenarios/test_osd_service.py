@@ -964,3 +964,23 @@ def test_a_client_of_an_mrc_that_has_just_come_up_waits_until_the_osd_hears_of_i
         assert not (osds.folder / "n1/d0/audit.jsonl").exists() or audit_of(osds) == []
 
     with_osds(tmp_path, use)
+
+
+def test_a_new_store_that_no_metadata_server_has_heard_of_refuses_a_new_file_only_once(tmp_path):
+    """The directory is down, and the metadata server's clock is behind."""
+
+    def file(osds, since):
+        return osds.file(since=(since,))
+
+    def since_of_empty_column():
+        return int(time.time()) - 3 * SKEW_S - 1
+
+    async def use(osds):
+        first = since_of_empty_column()
+        osds.servers["n1"].service._since = first + SKEW_S + 2
+        with pytest.raises(FsError) as refused:
+            await file(osds, first).write(0, DATA)
+        assert refused.value.errno == LOST
+        await file(osds, since_of_empty_column()).write(0, DATA)
+
+    with_osds(tmp_path, use)

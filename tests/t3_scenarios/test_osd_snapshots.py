@@ -13,6 +13,7 @@ from xtreemos.errors import RemoteError
 from xtreemos.xtreemfs.checksums import sums_of
 from xtreemos.xtreemfs.model import SUM_BYTES, SnapshotPlace, VolumeRecord, volume_of
 from xtreemos.xtreemfs.osd.snapshot_gc import SnapshotCollector
+from xtreemos.xtreemfs.osd.witness import Witness
 from xtreemos.xtreemfs.protocol import messages as p
 
 pytestmark = pytest.mark.integrity
@@ -42,7 +43,7 @@ def test_each_snapshot_is_read_as_it_was_until_it_is_removed(tmp_path):
     async def use(osds):
         old = os.urandom(40 * SUM_BYTES)
         server = osds.servers["n1"]
-        thinning = SnapshotCollector(server.store, server._directory)
+        thinning = SnapshotCollector(server.store, server._directory, server._witness)
         await write(osds, 0, old, 0)
         await osds.directory.put(snapshots(1))
         await write(osds, 5 * SUM_BYTES + 7, b"one", 1)
@@ -75,7 +76,7 @@ def test_a_removed_snapshot_leaves_what_an_older_one_reads_through_it(tmp_path):
     async def use(osds):
         old = os.urandom(40 * SUM_BYTES)
         server = osds.servers["n1"]
-        thinning = SnapshotCollector(server.store, server._directory)
+        thinning = SnapshotCollector(server.store, server._directory, server._witness)
         await write(osds, 0, old, 0)
         await write(osds, 0, b"one", 1)
         await write(osds, SUM_BYTES, b"two", 2)
@@ -110,5 +111,29 @@ def test_the_record_says_that_it_keeps_old_bytes(tmp_path):
     async def use(osds):
         assert osds.servers["n1"].record().keeps
         assert b'"keeps":true' in msgspec.json.encode(osds.servers["n1"].record())
+
+    with_osds(tmp_path, use)
+
+
+@pytest.mark.parametrize("has_old_blocks", [True, False])
+def test_a_snapshot_that_was_removed_while_the_server_was_down_is_refused_after_a_restore(tmp_path, has_old_blocks):
+    """Without old blocks nothing is collected, but writes no longer preserve any."""
+
+    async def use(osds):
+        await write(osds, 0, b"old", 0)
+        await osds.directory.put(snapshots(1))
+        if has_old_blocks:
+            await write(osds, 0, b"new", 1)
+        await osds.end("n1")
+        await osds.directory.put(snapshots(until=1))
+        await osds.begin("n1")
+        server = osds.servers["n1"]
+        await SnapshotCollector(server.store, server._directory, server._witness).turn()
+        assert Witness(tmp_path / "n1/d0").is_removed(volume_of(INO), 1), "the removal is on the disk"
+        await write(osds, 0, b"new", 0)
+        await osds.end("n1")
+        await osds.directory.put(snapshots(1))
+        await osds.begin("n1")
+        await refused(errno.ESTALE, then(osds, 1))
 
     with_osds(tmp_path, use)

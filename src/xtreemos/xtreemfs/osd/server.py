@@ -113,7 +113,7 @@ class Server:
         """Keep house, beat, follow the credential; for ever."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keeper.run(), name="keeper")
-            tasks.create_task(SnapshotCollector(self.store, self._directory).run(), name="thinning")
+            tasks.create_task(SnapshotCollector(self.store, self._directory, self._witness).run(), name="thinning")
             tasks.create_task(self._witness.run(), name="witness")
             tasks.create_task(self._beats(), name="beats")
             tasks.create_task(self._doors.follow_credential(), name="credential")

@@ -22,6 +22,7 @@ from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.foundation.util.log_limit import Repeats
 from xtreemos.vo.audit.audit_log import Audit, Refusals
 from xtreemos.vo.errors import AuditBroken
+from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.auth.capability import Fence, Verifier, check_fence, check_rights, is_lost
 from xtreemos.xtreemfs.checksums import Buffer, sums_of
 from xtreemos.xtreemfs.directory.interface import Directory, State
@@ -79,8 +80,8 @@ LATE_AGAIN_S = 3600.0
 MRCS_TOLD_MAX = 64
 SYNC_WAIT_S = 1.0
 """A write waits so long for the sync that it has asked for. Then it is answered without: a write that times out loses its bytes."""
-NEW_STORE_S = 10
-"""The MRCs learn of a new store within this time, unless the directory is down."""
+NEW_STORE_S = 2 * SKEW_S + 2
+"""Once a store is this old, capabilities of empty columns fit it, even if the directory was down and no MRC has heard of it."""
 
 
 class Service:
@@ -117,6 +118,7 @@ class Service:
         self._volumes: object = None
         self.authority = Authority(directory)
         self._verifier = Verifier(directory.vo, self._keys)
+        self._witness.note_volumes(directory.state.volumes.values())
         directory.on_change(self._changed)
 
     def on_change(self, hear: Callable[[Key, Ranges], None]) -> None:
@@ -258,9 +260,7 @@ class Service:
 
     def require_snapshot(self, ino: int, snapshot: int) -> None:
         """Raise FsError(ESTALE) if a snapshot of a file's volume is known to be removed."""
-        record = self._directory.state.volume_by_id(volume_of(ino))
-        is_unlisted = record is not None and snapshot <= record.snapshots_until and snapshot not in {row.number for row in record.snapshots}
-        if is_unlisted or self._witness.is_removed(volume_of(ino), snapshot):
+        if self._witness.is_removed(volume_of(ino), snapshot):
             raise FsError(errno.ESTALE, "that snapshot was removed")
 
     def _check(self, capability: Capability, column: int, *, write: bool, anew: bool = False) -> Check:

@@ -14,6 +14,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import NUMBER_BITS, SnapshotPlace, VolumeRecord
 from xtreemos.xtreemfs.osd.disk_store import DiskStore
 from xtreemos.xtreemfs.osd.store import Store
+from xtreemos.xtreemfs.osd.witness import Witness
 
 log = logging.getLogger(__name__)
 
@@ -25,9 +26,10 @@ UNKNOWN_TURNS: Final = 12
 class SnapshotCollector:
     """The task of one OSD that periodically deletes the blocks of removed snapshots and volumes."""
 
-    def __init__(self, store: Store, directory: Directory) -> None:
+    def __init__(self, store: Store, directory: Directory, witness: Witness) -> None:
         self._store = store
         self._directory = directory
+        self._witness = witness
         self._done: dict[tuple[DiskStore, int], tuple[SnapshotPlace, ...]] = {}
         """Of each volume with a past on a disk the snapshots that it had at the last look."""
         self._unknown: dict[tuple[DiskStore, int], int] = {}
@@ -45,6 +47,7 @@ class SnapshotCollector:
     async def turn(self) -> None:
         """Delete what is not needed now."""
         records = {record.id: record for record in self._directory.state.volumes.values() if not record.removed}
+        await self._witness.save()  # first, so that a crash forgets no removal whose blocks are gone. A full disk is freed anyway
         for shelf in self._store.shelves:
             for volume in await self._store.thread(shelf.past.volumes):
                 place, record = (shelf, volume), records.get(volume)

@@ -28,15 +28,27 @@ FILE: Final = "witness.json"
 SAVE_S: Final = 5.0
 LEAP: Final = 4096
 """A capability whose epoch is this far ahead does not replace the one before: its metadata server may have been restored in between."""
-REMOVED_MAX: Final = 64
-"""Removed snapshots that are remembered for each volume."""
+
+
+class _Snapshots(msgspec.Struct, frozen=True, array_like=True):
+    """Of a volume's snapshots with numbers up to `until`, only those in `left` exist. This also covers snapshots that were never seen."""
+
+    until: int = 0
+    left: frozenset[int] = frozenset()
+
+    def is_removed(self, number: int) -> bool:
+        return number <= self.until and number not in self.left
+
+    def merged(self, other: _Snapshots) -> _Snapshots:
+        left = (number for number in self.left | other.left if not (self.is_removed(number) or other.is_removed(number)))
+        return _Snapshots(max(self.until, other.until), frozenset(left))
 
 
 class _Kept(msgspec.Struct):
     proofs: dict[str, list[tuple[int, bytes]]] = {}
     """Metadata server -> (epoch, signed capability), the newest last."""
-    removed: dict[int, list[int]] = {}
-    """Volume -> numbers of its removed snapshots."""
+    snapshots: dict[int, _Snapshots] = {}
+    """By volume."""
 
 
 class Witness:
@@ -45,7 +57,7 @@ class Witness:
     def __init__(self, folder: Path | None = None) -> None:
         self._file = folder / FILE if folder is not None else None
         self._kept, self._is_saved = _Kept(), True
-        self._snapshots: dict[int, VolumeRecord] = {}
+        self._saving = asyncio.Lock()
         if self._file is not None and self._file.exists():
             try:
                 self._kept = msgspec.json.decode(self._file.read_bytes(), type=_Kept)
@@ -68,24 +80,20 @@ class Witness:
         return [record for _epoch, record in self._kept.proofs.get(mrc, ())]
 
     def note_volumes(self, records: Iterable[VolumeRecord]) -> None:
-        """Take the directory's records, and remember the snapshots that they list no more."""
+        """Take the directory's records. A snapshot that any record has left out stays removed."""
+        known = self._kept.snapshots
         for record in records:
-            before = self._snapshots.pop(record.id, None)
-            if record.snapshots:
-                self._snapshots[record.id] = record
             if record.removed:
-                self._is_saved &= self._kept.removed.pop(record.id, None) is None
-            elif before is not None and before.snapshots != record.snapshots:
-                gone = [
-                    row.number for row in before.snapshots if row not in record.snapshots and row.number <= record.snapshots_until
-                ]
-                if gone:
-                    self._kept.removed[record.id] = [*self._kept.removed.get(record.id, ()), *gone][-REMOVED_MAX:]
-                    self._is_saved = False
+                self._is_saved &= known.pop(record.id, None) is None
+            elif record.snapshots_until:
+                listed = _Snapshots(record.snapshots_until, frozenset(row.number for row in record.snapshots))
+                if (before := known.get(record.id, _Snapshots())) != listed:
+                    known[record.id] = before.merged(listed)
+                    self._is_saved &= known[record.id] == before
 
     def is_removed(self, volume: int, snapshot: int) -> bool:
-        """Tell whether a snapshot was seen to be removed."""
-        return snapshot in self._kept.removed.get(volume, ())
+        """Tell whether a snapshot is known to be removed."""
+        return volume in self._kept.snapshots and self._kept.snapshots[volume].is_removed(snapshot)
 
     async def run(self) -> None:
         """Save what has changed, for ever."""
@@ -94,13 +102,15 @@ class Witness:
             await self.save()
 
     async def save(self) -> None:
-        """Write the file if anything has changed. After a failure the next change tries again."""
-        if self._file is not None and not self._is_saved:
-            self._is_saved = True
-            try:
-                await asyncio.to_thread(write_atomically, self._file, msgspec.json.encode(self._kept))
-            except OSError as error:
-                log.info("%s is not current: %s", self._file, error)
+        """Write the file if anything has changed. After a failure the next call tries again."""
+        async with self._saving:
+            if self._file is not None and not self._is_saved:
+                self._is_saved = True
+                try:
+                    await asyncio.to_thread(write_atomically, self._file, msgspec.json.encode(self._kept))
+                except OSError as error:
+                    self._is_saved = False
+                    log.debug("%s is not current: %s", self._file, error)
 
 
 async def state_of(store: Store, key: Key) -> ColumnState:
