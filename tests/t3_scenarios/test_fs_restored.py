@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import shutil
+import time
 
 import pytest
 
@@ -14,7 +15,7 @@ from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
 from xtreemos.xtreemfs.protocol.health import AskHealth
-from xtreemos.xtreemfs.protocol.replicas import AskRemoved
+from xtreemos.xtreemfs.protocol.replicas import AskProofs, AskRemoved
 from xtreemos.xtreemfs.protocol.snapshots import MakeSnapshot, RemoveSnapshot
 
 pytestmark = pytest.mark.integrity
@@ -239,6 +240,51 @@ def test_a_replica_that_was_struck_out_after_the_backup_is_not_read():
         stale.start()
         wait_for(lambda: "1 had newer data" in grid.mrc.text(), "the comparison of all files")
         assert patiently((here / "f").read_bytes) == b"new\n"
+
+
+@pytest.mark.log_warnings(".")
+def test_a_struck_out_replica_replaces_one_on_a_wiped_disk_only_if_it_lacks_nothing():
+    with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2)) as grid:
+        here, there = grid.paths
+        for name in ("equal", "outdated"):
+            (here / name).write_bytes(OLD)
+        _read_elsewhere(there)
+        with contextlib.suppress(OSError), (here / "equal").open("r+b", buffering=0) as file:
+            file.write(OLD)
+            os.fsync(file.fileno())
+            grid.osds[1].stop()
+            grid.mounts[0].kill()  # the fence of a dead writer records the digests of the replica that stays
+        (there / "outdated").write_bytes(b"new\n")
+        assert _read_elsewhere(there) == {"equal": OLD, "outdated": b"new\n"}
+        grid.mounts[1].stop()
+        restore = back_up_metadata(grid)
+        grid.osds[1].start()
+        grid.mounts[1].start()
+
+        def has_proof():
+            (there / f"later{time.time_ns()}").write_bytes(SMALL)
+            sync_mount(there)
+            return ask(grid.osd_socket("n2"), "osd.proofs", calls.params(AskProofs("n1"))) != proofs
+
+        proofs = ask(grid.osd_socket("n2"), "osd.proofs", calls.params(AskProofs("n1")))
+        wait_for(has_proof, "a write to n2 after the backup")
+        grid.mounts[1].stop()
+        grid.mrc.kill()
+        grid.osds[0].kill()
+        shutil.rmtree(grid.folder / "disk-n1")
+        grid.osds[0].start()
+        restore()
+
+        def counts():
+            found = ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]
+            return {name: count for name, count in found.items() if count}
+
+        wait_for(lambda: any((grid.folder / "disk-n1").glob("**/columns/*/*.00")), "the new replica of the equal file")
+        wait_for(lambda: counts() == {"all": 2, "lost": 1}, "a lost file, and no need of repair")
+        grid.mounts[1].start()
+        assert (there / "equal").read_bytes() == OLD
+        with pytest.raises(OSError, match="Input/output"):
+            (there / "outdated").read_bytes()
 
 
 @pytest.mark.log_warnings(".")

@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.mrc.repair import driver, missing, transfers
 from xtreemos.xtreemfs.osd import fences, healing, replication, snapshot_blocks, space, store
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.protocol.health import FileCounts
-from xtreemos.xtreemfs.protocol.messages import Grant, Release
+from xtreemos.xtreemfs.protocol.messages import Grant, Held, Release
 from xtreemos.xtreemfs.protocol.repair import PIECE_BYTES, Hashes, Healed, Only, OnlyAt, OsdDrain
 from xtreemos.xtreemfs.protocol.replicas import SetCopies, Strike
 
@@ -221,6 +221,27 @@ def test_a_replica_that_went_with_its_disk_is_replaced_although_a_writer_is_away
             await world.check_all()
 
     with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_a_writer_that_is_away_delays_no_missing_replica_and_resumes_on_all_replicas(tmp_path):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            ino = await world.write("f", b"x" * 100)
+            writer = Client(await rpc.connect_unix(osds.folder / "mrc.sock"))
+            await writer.open(copies=True, since=True)
+            epoch = (await writer.acquire(ino)).epoch
+            writer.cut()
+            await osds.begin("n2")
+            await until(lambda: world.at(ino) == {"n1", "n2"}, 40)
+            await world.check_all()
+            back = Client(await rpc.connect_unix(osds.folder / "mrc.sock"))
+            back.id = writer.id
+            await back.open(copies=True, since=True, held=(Held(ino, 2, epoch, True),))
+            grant = await back.acquire(ino, mode="", resumes=epoch)
+            back.cut()
+            assert (grant.resumed, grant.layout.osds) == (True, {"n1", "n2"})
+
+    with_osds(tmp_path, use, "n1")
 
 
 @pytest.mark.parametrize("lost", ["its disk", "its column and its mark"])

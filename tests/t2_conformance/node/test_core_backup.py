@@ -27,6 +27,7 @@ from xtreemos.node.restore import installation, preparation
 from xtreemos.node.vo import archive
 from xtreemos.vo.pki import authority_keys as keys
 from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import history
 from xtreemos.xtreemfs.mrc.store.database import open_store
 from xtreemos.xtreemfs.osd.disks import Disks
 
@@ -64,7 +65,7 @@ def test_the_copy_has_what_open_databases_have_acknowledged_and_no_data_of_membe
     for name in ("fs/demo/osd/columns/1", "jobs/j1.1/stdout", "fabric/alone/jetstream/1.blk", "added-later.json"):
         (paths.private / name).parent.mkdir(parents=True, exist_ok=True)
         (paths.private / name).touch()
-    store = open_store(folder)
+    store, began_ns = open_store(folder), time.time_ns()
     store.execute(do.Epochs(1))
     store.commit()
     store.execute(do.Epochs(2))
@@ -80,6 +81,7 @@ def test_the_copy_has_what_open_databases_have_acknowledged_and_no_data_of_membe
         assert database.execute("SELECT n FROM t").fetchall() == [(1,)]
     with contextlib.closing(open_store(copy.private / "fs/demo/mrc")) as copied:
         assert copied.seq == 2
+        assert began_ns <= history.read(copied.kv).backup_ns <= time.time_ns()
 
 
 def test_the_node_is_backed_up_only_to_a_repository_that_its_root_has_named(paths, repository):

@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import shutil
 import sqlite3
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -18,6 +19,7 @@ import lmdb
 from xtreemos.errors import TryLater
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.xtreemfs.mrc.errors import LogDamaged
+from xtreemos.xtreemfs.mrc.machine import history
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.database import Snapshot, open_store, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
@@ -121,6 +123,7 @@ def _copy_metadata(folder: Path, target: Path) -> None:
 
     The server trims its log at each commit, so the log is read before the long copy. The copy then has at least the first commit.
     """
+    began_ns = time.time_ns()
     with contextlib.closing(Snapshot(folder)) as committed:
         first, commands = committed.seq, _commands_after(folder, committed.seq)
         refuse_damaged(folder / "db")  # LMDB would copy a damaged page, or crash on it
@@ -134,7 +137,8 @@ def _copy_metadata(folder: Path, target: Path) -> None:
         log.reserve(len(command))
         log.append(command)
     log.close()
-    open_store(target).close()
+    with contextlib.closing(open_store(target)) as store:
+        history.note_backup(store.kv, began_ns)
     shutil.rmtree(target / "log")  # the store has all of it now
 
 

@@ -43,7 +43,7 @@ class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
     partial: int = 0
     """A replica lacks the file as one of its snapshots shows it."""
     lost: int = 0
-    """The data was deleted or moved after the backup from which the metadata was restored. A removed snapshot counts as one file."""
+    """The data was deleted, moved or lost with its disks after the backup from which the metadata was restored. A removed snapshot counts as one file."""
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):

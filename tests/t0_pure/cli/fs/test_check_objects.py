@@ -465,6 +465,17 @@ def test_a_hole_at_the_end_is_no_cut(world):
     assert look(world, {"n1": [there(ino, 0, OBJECT, taken=100 * 512)], "n2": [there(ino, 1, MIB)]}) == []
 
 
+def test_a_struck_out_replica_does_not_replace_one_that_went_with_its_disk():
+    world, ino = copied("n1", "n2")
+    world.run(do.Strike(("n2",), (ino,)))
+    world.run(do.CatchUp(ino, 0, -1, 0, 0, is_lost=True))
+    rows, since = {"n1": [], "n2": [there(ino, 0, 7 * MIB)]}, {"n1": 1 << 40}
+    (found,) = look(world, rows, since=since)
+    assert ("on replaced disks" in found.text, found.problem) == (True, None)
+    mend(world, look(world, rows | {"n1": [there(ino, 0, 6 * MIB)]}, since=since))  # the disk is back
+    assert (world.ino(ino).size, world.state.cold(ino).layout.osds) == (6 * MIB, {"n1"})
+
+
 def test_a_file_that_was_deleted_after_the_store_was_copied_is_listed_and_one_that_has_moved_is_found(world):
     ino = ino_of(world)
     world.run(do.CatchUp(ino, 0, -1, 0, 0, is_lost=True))

@@ -65,11 +65,15 @@ LOST = Verdict(is_lost=True)
         (EMPTY, ABSENT, ABSENT, {"wiped": "ab", "had_writer": False}, Verdict()),
         (EMPTY, ABSENT, ABSENT, {"now_ns": 2 * DELETED_KEEP_S * 10**9}, LOST),
         (EMPTY, ABSENT, ABSENT, {"now_ns": 2 * DELETED_KEEP_S * 10**9, "had_writer": False}, Verdict()),
+        (EMPTY, ABSENT, ABSENT, {"now_ns": 9 * DELETED_KEEP_S * 10**9, "backup_ns": 8 * DELETED_KEEP_S * 10**9}, Verdict()),
+        (EMPTY, ABSENT, ABSENT, {"now_ns": 9 * DELETED_KEEP_S * 10**9, "backup_ns": 7 * DELETED_KEEP_S * 10**9}, LOST),
         (EMPTY, ABSENT, DELETED, {"wiped": "a", "had_writer": False}, LOST),
         (EMPTY, DROPPED, ABSENT, {}, Verdict(("a",))),
         (EMPTY, ABSENT, OLD, {"wiped": "a"}, Verdict((), 900, 2)),
         (FILE, ABSENT, ABSENT, {"wiped": "a", "had_writer": False}, LOST),
-        (FILE, ABSENT, ABSENT, {"wiped": "ab"}, Verdict()),
+        (FILE, ABSENT, ABSENT, {"wiped": "ab"}, LOST),
+        (FILE, ABSENT, ABSENT, {"wiped": "ab", "has_equal_replica": True}, Verdict()),
+        (FILE, ABSENT, UNKNOWN, {"wiped": "ab"}, Verdict()),
         (FILE, DELETED, OLD, {}, Verdict(("a",))),  # one object server's word destroys no other replica
     ],
 )
@@ -130,6 +134,8 @@ def test_a_removed_snapshot_stays_removed_when_an_older_directory_returns():
         return VolumeRecord(name="v", id=9, mrc="n1", owner="alice", snapshots=places, snapshots_until=max(numbers))
 
     witness = Witness()
-    for numbers in ((1, 2), (2, 3), (1, 2)):
+    for numbers in ((1, 2), (2, 4), (1, 2, 3)):
         witness.note_volumes([record(*numbers)])
-    assert [witness.is_removed(9, number) for number in (1, 2, 3)] == [True, False, False]
+    assert [number for number in range(1, 7) if witness.is_removed(9, number)] == [1, 3]
+    witness.note_volumes([record(1, 2, 3, 5)])
+    assert [number for number in range(1, 7) if witness.is_removed(9, number)] == [1, 3, 4]

@@ -279,9 +279,14 @@ def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[in
     for inode in inodes:
         ino, layout = inode.ino, state.cold(inode.ino).layout
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
-        best = {column: max(rows, key=lambda row: row[1].length) for column, rows in there.get(ino, {}).items()}
+        is_wiped = layout is not None and bool(osd_stores.columns_before(state.kv, inode, layout, columns.since))
+        outdated = state.struck(ino) if is_wiped else {}  # no later move proves that their copies were completed
+        usable = {column: [row for row in rows if row[0] not in outdated] for column, rows in there.get(ino, {}).items()}
+        best = {column: max(rows, key=lambda row: row[1].length) for column, rows in usable.items() if rows}
         if (columns.silent and ino not in deleted) or any(row.length < 0 for _osd, row in best.values()):
             yield Finding(f"{name}: its data is not where this older metadata has it", ino, "it is looked for when all object servers answer")
+        elif is_wiped and not best and ino not in deleted:
+            yield Finding(f"{name}: it was on replaced disks, and no other replica is known to be current; restore it from a backup", ino)
         elif layout is None or not best:
             yield Finding(f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version", ino)
         else:

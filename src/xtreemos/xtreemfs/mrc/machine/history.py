@@ -34,6 +34,8 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     """These epochs were given after all, and not every file has been compared with its object servers since."""
     has_lost: bool = False
     """Files with the flag `LOST` may exist, so each start looks for them."""
+    backup_ns: int = 0
+    """The time of the last backup that this store comes from, if that backup has recorded it."""
 
 
 def read(kv: Kv) -> History:
@@ -60,13 +62,18 @@ def skip(kv: Kv, last: int) -> None:
     kv.put(schema.HISTORY, msgspec.msgpack.encode(held))
 
 
+def note_backup(kv: Kv, now_ns: int) -> None:
+    """Record in the copy of a store that it has all changes up to this time."""
+    kv.put(schema.HISTORY, msgspec.msgpack.encode(msgspec.structs.replace(read(kv), backup_ns=now_ns)))
+
+
 def restored(state: State, c: do.Restored) -> None:
     """See `commands.Restored`."""
     held = read(state.kv)
     gaps = tuple(gap for gap in held.gaps if c.gap is None or gap != c.gap)
     both = [gap for gap in (held.forgotten, c.gap) if gap is not None]
     forgotten = None if c.gap is None else (min(low for low, _high in both), max(high for _low, high in both))
-    state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History(gaps, forgotten, c.has_lost)))
+    state.kv.put(schema.HISTORY, msgspec.msgpack.encode(History(gaps, forgotten, c.has_lost, held.backup_ns)))
 
 
 def catch_up(state: State, c: do.CatchUp) -> None:

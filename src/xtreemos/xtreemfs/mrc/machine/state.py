@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import NUMBER_BITS, WIDTH_MAX, Layout, make_ino, volume_of
+from xtreemos.xtreemfs.model import NUMBER_BITS, WIDTH_MAX, Layout, Replica, make_ino, volume_of
 from xtreemos.xtreemfs.mrc.machine import past, schema
 from xtreemos.xtreemfs.mrc.machine.kv import Kv
 from xtreemos.xtreemfs.mrc.machine.model import (
@@ -139,6 +139,14 @@ class State:
             found.append(schema.struck_of(rows[0][0])[0])
             start = max(rows[0][0] + b"\0", schema.prefix_range(rows[0][0][:-8])[1])
         return found
+
+    def reinstatable(self, ino: int) -> dict[Replica, tuple[bytes, ...]]:
+        """Return the struck-out replicas of a file that may lack nothing, with the digests that they must have."""
+        rows = self.struck(ino)
+        found = {row.replica: row.digests for row in rows.values() if row.replica is not None and row.digests}
+        return {
+            replica: digests for replica, digests in found.items() if all(osd in rows and rows[osd].digests for osd in replica.osds)
+        }
 
     def struck_at(self, osd: str, after: int, limit: int) -> list[tuple[int, Struck]]:
         """Return at most `limit` rows (ino, `Struck`) of an OSD's copies that were struck out, with larger inode numbers than `after`."""

@@ -203,7 +203,7 @@ class Copier:
                 raise FsError(errno.EIO, f"the replica on {' '.join(replica.osds)} went with its disk")
             found = await self._heal_column(file, replica, column)
             if found.bad and is_written:  # beside a writer only blocks that fit their checksums were taken
-                await self._ask_back(ino, ())
+                await self._ask_back(ino)
                 found = await self._heal_column(file, replica, column)
             if found.bad:
                 raise FsError(errno.EIO, f"{found.bad} damaged blocks on {osd} cannot be healed: {found.reason}")
@@ -249,8 +249,8 @@ class Copier:
         core, ino, is_empty = self._core, file.inode.ino, is_gone and len(lack.instead) == 1
         if not is_empty:
             await self._verify(file, [replica for replica in file.layout.replicas if not set(replica.osds) & set(lack.instead)])
-        await self._ask_back(ino, lack.instead, is_gone=is_gone)
-        if is_gone and (now := self.find(ino)) is not None and now.layout.osds.isdisjoint(lack.instead):
+        await self._ask_back(ino)
+        if (now := self.find(ino)) is not None and now.layout.osds.isdisjoint(lack.instead):
             return  # the fence of an evicted writer has struck the replica out
         if not is_empty:
             await self._compare_lengths(file, lack.instead)
@@ -274,12 +274,11 @@ class Copier:
                 if await self._missing.length(osd, ino, column) > shortest:
                     raise FsError(errno.EIO, f"the replica on {osd} has bytes that another one lacks")
 
-    async def _ask_back(self, ino: int, going: Collection[str], *, is_gone: bool = False) -> None:
-        """Recall a file from its writer. A writer that is away keeps the file, unless a replica is lost with its machine or `is_gone`."""
+    async def _ask_back(self, ino: int) -> None:
+        """Recall a file from its writer. One whose session has expired is evicted, and may resume later (`mrc.evictions`)."""
         core, table = self._core, self._core.leasing.table
         if table.is_written(ino):
-            is_lost = is_gone or bool(set(going) & set(self._fleet(volume_of(ino)).lost))
-            await core.leasing.withdraw([ino], GIVE_BACK_S, needed=is_lost)
+            await core.leasing.withdraw([ino], GIVE_BACK_S)
         writers = core.state.writers_of(ino)
         if writers and not table.is_written(ino) and core.state.find_inode(ino) is not None:
             # At once: after a restart of ours a client that writes no more would be in the way of readers, and of their next writes.
@@ -332,7 +331,7 @@ class Copier:
             return None
         fleet, held = self._fleet(record.id), layout.osds
         excluded = {*fleet.silent, *fleet.lost, *held, *tried, *core.state.garbage(ino)}
-        excluded.update(osd for replica in self._returning.candidates(ino) for osd in replica.osds)  # they are compared, not copied
+        excluded.update(osd for replica in core.state.reinstatable(ino) for osd in replica.osds)  # they are compared, not copied
         good = [one for one in osd_selection.candidates(fleet.permitted(), excluded) if not core.is_shunned(one.node)]
         if lack.sites:
             by_site = ([one for one in good if one.node in site] for site in lack.sites)
@@ -394,7 +393,7 @@ class Copier:
             found, began_s = core.rounds.begin(ino, held_s if is_last else 0.0), time.monotonic()
             try:
                 if is_last or number:
-                    await self._ask_back(ino, lack.instead)
+                    await self._ask_back(ino)
                 is_alone = not core.leasing.table.is_written(ino)
                 if is_last and not is_alone:
                     raise Busy

@@ -27,14 +27,6 @@ class Returning:
         self._absent: dict[str, int] = {}
         """OSD -> its last heartbeat when it failed to answer. It is asked again after the next one."""
 
-    def candidates(self, ino: int) -> dict[Replica, tuple[bytes, ...]]:
-        """Return the replicas of a file that may lack nothing, with the digests that they must have."""
-        rows = self._core.state.struck(ino)
-        found = {row.replica: row.digests for row in rows.values() if row.replica is not None and row.digests}
-        return {
-            replica: digests for replica, digests in found.items() if all(osd in rows and rows[osd].digests for osd in replica.osds)
-        }
-
     def is_back(self, replica: Replica, fleet: Fleet) -> bool:
         """Tell whether the servers of a replica are worth asking. `fleet` is that of the file's volume."""
         allowed = (osd not in fleet.barred and fleet.is_heard(osd) for osd in replica.osds)
@@ -50,7 +42,7 @@ class Returning:
     async def reinstate(self, ino: int, fleet: Fleet) -> bool:
         """Make the candidates current that have their digests; tell whether the layout has changed. The others are candidates no more."""
         core, is_changed = self._core, False
-        for replica, digests in self.candidates(ino).items():
+        for replica, digests in core.state.reinstatable(ino).items():
             if not self.is_back(replica, fleet):
                 continue
             try:
@@ -59,7 +51,7 @@ class Returning:
                 log.info("the old replica of inode %x on %s is not compared yet: %s", ino, " ".join(replica.osds), error.line())
                 continue
             layout = core.state.cold(ino).layout
-            if layout is None or self.candidates(ino).get(replica) != digests:
+            if layout is None or core.state.reinstatable(ino).get(replica) != digests:
                 continue  # the file was written or removed meanwhile
             if found == digests:
                 log.info("inode %x: the replica on %s lacks nothing, and is current again", ino, " ".join(replica.osds))

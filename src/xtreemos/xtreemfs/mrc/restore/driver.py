@@ -28,6 +28,7 @@ from xtreemos.xtreemfs.mrc.machine.model import LOST, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import OsdBackoff, Osds
 from xtreemos.xtreemfs.mrc.restore.verdict import Verdict, judge
+from xtreemos.xtreemfs.protocol.messages import FenceRow
 from xtreemos.xtreemfs.protocol.replicas import ColumnState
 
 log = logging.getLogger(__name__)
@@ -151,19 +152,45 @@ class Restore:
                     await asyncio.wait([task], timeout=left_s)
         while (forgotten := self._forgotten) is not None and (found := self._old_file(ino)) is not None:
             inode, layout = found
-            replicas = await self._columns(inode, layout)
+            replicas, wiped = await self._columns(inode, layout), self._wiped(inode, layout)
+            has_equal_replica = layout.osds <= wiped and await self._has_equal_replica(ino)
             if self._core.leasing.table.has_connected_writer(
                 ino
             ):  # it has kept its lease since before the backup, and knows better
                 return
             if self._old_file(ino) == found:
-                had_writer, wiped = ino in self._written, self._wiped(inode, layout)
-                verdict = judge(inode, layout, replicas, forgotten, had_writer=had_writer, wiped=wiped, now_ns=time.time_ns())
+                verdict = judge(
+                    inode,
+                    layout,
+                    replicas,
+                    forgotten,
+                    had_writer=ino in self._written,
+                    wiped=wiped,
+                    has_equal_replica=has_equal_replica,
+                    backup_ns=history.read(self._core.journal.store.kv).backup_ns,
+                    now_ns=time.time_ns(),
+                )
                 self._carry_out(ino, verdict)
 
     def _wiped(self, inode: Inode, layout: Layout) -> set[str]:
         kv, records = self._core.journal.store.kv, self._core.directory.state.osds
         return {osd for osd in layout.osds if osd in records and osd_stores.predates(kv, inode.btime_ns, osd, records[osd].since)}
+
+    async def _has_equal_replica(self, ino: int) -> bool:
+        """Tell whether a struck-out replica has the digests of the current ones. A newer epoch proves nothing: half a copy has it too."""
+        for replica, digests in self._core.state.reinstatable(ino).items():
+            self._core.roster.follow(replica.osds)
+            if tuple([await self._digest(osd, ino, column) for column, osd in enumerate(replica.osds)]) == digests:
+                return True
+        return False
+
+    async def _digest(self, osd: str, ino: int, column: int) -> bytes:
+        if osd not in self._core.directory.state.osds:
+            return b""
+        try:
+            return (await self._osds.fence(osd, (FenceRow(ino, 0, column, digest=True),)))[0].digest
+        except XosError as error:
+            raise _unanswered(osd) from error
 
     async def _columns(self, inode: Inode, layout: Layout) -> list[list[ColumnState]]:
         records = self._core.directory.state.osds

@@ -32,6 +32,8 @@ def judge(
     *,
     had_writer: bool,
     wiped: Container[str] = (),
+    has_equal_replica: bool = False,
+    backup_ns: int = 0,
     now_ns: int = 0,
 ) -> Verdict:
     """Compare a file with the columns of each replica in its layout.
@@ -45,10 +47,13 @@ def judge(
         forgotten: the epochs that were given after the backup.
         had_writer: the file may have changed without a new epoch, and its recorded size may be outdated.
         wiped: the object servers whose disks were replaced since the file was created.
+        has_equal_replica: a struck-out replica is proven to lack nothing, so repair will reinstate it.
+        backup_ns: the backup is not older than this.
         now_ns: the current time.
     """
     # A file with a writer may have had data although its inode says 0 blocks, and its deletion is not remembered for ever.
-    had_data = inode.blocks > 0 or (had_writer and (inode.size > 0 or now_ns - inode.ctime_ns > DELETED_KEEP_S * 10**9))
+    is_deletion_forgotten = now_ns - max(inode.ctime_ns, backup_ns) > DELETED_KEEP_S * 10**9
+    had_data = inode.blocks > 0 or (had_writer and (inode.size > 0 or is_deletion_forgotten))
 
     def is_removed(columns: Columns) -> bool:
         absent = [one for one in columns if one.state == "absent"]
@@ -76,8 +81,7 @@ def judge(
         return Verdict(is_lost=True)
     known = {at: news(columns) for at, columns in left.items() if all(one.state != "unknown" for one in columns)}
     if not known:
-        # Repair reports a file that went with its disks, and reads fail. An empty file would fail no read.
-        return Verdict(is_lost=is_nowhere and (len(left) < len(replicas) or not inode.size))
+        return Verdict(is_lost=is_nowhere and (len(left) < len(replicas) or not has_equal_replica))
     best = max(known, key=lambda at: (known[at], sum(one.length for one in left[at])))
     (epoch, version), columns = known[best], left[best]
     current = {at for at in left if known.get(at, (0, 0)) == known[best]}
