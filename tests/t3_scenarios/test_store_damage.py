@@ -315,6 +315,24 @@ async def note_ends(filled):
         await watching.FabricStore(lambda: config, filled.system, None, None)._look(config)
 
 
+def test_a_replica_that_may_lack_keys_waits_only_until_the_others_work_without_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(gate, "LATE_S", 120)
+
+    async def claim():
+        async with NatsGrid(tmp_path, servers=3) as grid:
+            filled = await damaged(grid, "delete-first-of-bucket")
+            config = filled.server.config
+            watcher = watching.FabricStore(lambda: config, filled.system, lambda _peers: grid.system_account(), None)
+            waiting = asyncio.create_task(asyncio.to_thread(gate._wait_for_admission, config.config_file))
+            watching_task = asyncio.create_task(watcher.watch())
+            done, _pending = await asyncio.wait([waiting], timeout=100)
+            watching_task.cancel()
+            await waiting
+            assert done
+
+    asyncio.run(claim())
+
+
 def test_a_replica_that_has_lost_an_early_block_does_not_lead_after_a_crash_of_all_servers(tmp_path):
     async def claim():
         async with NatsGrid(tmp_path, servers=3) as grid:

@@ -20,6 +20,7 @@ from typing import Any
 
 from xtreemos.fabric import diskroom, jwt
 from xtreemos.fabric.errors import BadToken, ServerFailed, UnsafeServer
+from xtreemos.fabric.store import damage
 from xtreemos.foundation.paths import NATS_PORT, ROUTE_PORT
 from xtreemos.foundation.tools import modules
 
@@ -123,6 +124,7 @@ def _quoted(value: object) -> str:
 def config_text(config: ServerConfig) -> str:
     """Write the configuration file. Each line that matters says why."""
     lines = [
+        damage.LEDGER_LINE,
         f"server_name: {_quoted(config.name)}",
         f"listen: {_quoted(f'{config.listen or config.host}:{config.client_port}')}",
         *([f"client_advertise: {_quoted(config.url)}"] if config.listen else []),
@@ -173,6 +175,7 @@ def write_config(config: ServerConfig, *, running: bool = False) -> None:
         # What was pushed while the server ran is newer: putting ours in its place would undo revocations.
         if _issued_at(_read(path)) < _issued_at(token):
             _replace(path, token)
+    damage.drop_outdated_ledgers(config.config_file)
     bytes_max = (running and written_bytes_max(config)) or store_bytes_max(config)
     _replace(config.config_file, config_text(replace(config, disk_bytes_max=bytes_max)))
 

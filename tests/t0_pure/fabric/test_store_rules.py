@@ -10,6 +10,7 @@ import struct
 import pytest
 from msgspec.structs import replace
 
+from xtreemos.fabric.natsserver import ServerConfig, TlsFiles, write_config
 from xtreemos.fabric.store import blocks, damage, deletion, gate, highwayhash, ledger, replicas, rules
 from xtreemos.fabric.store.replicas import Replica, StreamId
 
@@ -136,12 +137,28 @@ def test_a_restored_stream_and_a_damaged_ledger_are_no_damage(bucket):
     assert not bucket.found()
 
 
-def test_a_seal_is_void_once_a_server_has_written(bucket):
+@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize("first", ["xosd", "gate"])
+@pytest.mark.parametrize("was_rolled_back", [False, True])
+def test_a_topic_that_an_earlier_release_has_deleted_is_no_damage(tmp_path, monkeypatch, has_crashed, first, was_rolled_back):
+    config = ServerConfig("n1", tmp_path, TlsFiles(tmp_path, tmp_path, tmp_path), "operator", "system", {})
+    write_config(config)
+    topics = [Stream(tmp_path, name) for name in ("KEPT_a", "KEPT_b")]
+    assert not topics[0].found(seals=not has_crashed)
+    if was_rolled_back:
+        config.config_file.write_text(config.config_file.read_text().replace(f"{damage.LEDGER_LINE}\n", ""))
+    shutil.rmtree(topics[0].folder)
+    if first == "xosd":
+        write_config(config)
+    monkeypatch.setattr(gate.os, "execv", lambda *_words: None)
+    gate.main("start", "nats-server", "-c", str(config.config_file))
+    assert damage.lost_streams(tmp_path) == (set() if was_rolled_back else {"KEPT_a", "KEPT_b"})
+
+
+def test_any_change_after_the_seal_is_damage(bucket):
     assert not bucket.found(seals=True)
     bucket.write(1, (2, b"b"))
     assert "while the node was down" in bucket.found()
-    bucket.write(3, (6, b"e"))
-    assert not bucket.found()
 
 
 ALL = {"KV_vo", "KV_pub", "JOBLOG", "JOBSUB", "KV_kept", "KEPT_a", "KEPT_b", "LOG1", "LOG10"}

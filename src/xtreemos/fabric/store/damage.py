@@ -21,6 +21,10 @@ ASIDE: Final = "damaged"
 NOTE: Final = "found.txt"
 LOST: Final = "lost"
 LONE_STORE: Final = "alone"
+WAITING: Final = ".waiting"
+"""The gate waits while a store has this file. xosd removes it when the other servers have elected their leaders."""
+LEDGER_LINE: Final = "# The stores in this folder have ledgers."
+"""The first line of a server's configuration. Releases that keep no ledger begin the file with the server's name."""
 
 
 @contextlib.contextmanager
@@ -32,6 +36,14 @@ def locked(store: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+def drop_outdated_ledgers(config_file: Path) -> None:
+    """Delete the ledgers if a release that keeps none has run the server last: it deletes streams unannounced. Raises OSError."""
+    if config_file.exists() and config_file.read_bytes().startswith(b"server_name:"):
+        for path in config_file.parent.glob("*.ledger"):
+            path.unlink(missing_ok=True)
+        sync_path(config_file.parent)
 
 
 def hold(store: Path, why: str) -> None:

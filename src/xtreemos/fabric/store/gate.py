@@ -26,7 +26,7 @@ from xtreemos.fabric.store.survey import Finding, survey
 HELD_LOOK_S: Final = 0.5
 NAMED_MAX: Final = 3
 LATE_S: Final = 15.0
-"""A replica that may lack keys starts so much later, so that the other two elect their leaders among themselves."""
+"""A replica that may lack keys waits until xosd has seen the other two work without it, but at most so long: they may be down."""
 
 
 def store_of(config_file: Path) -> Path | None:
@@ -86,13 +86,26 @@ def admit(store: Path) -> bool:
 def _wait_for_admission(config_file: Path) -> None:
     while store := store_of(config_file):
         before = ledger.load(store)
+        (store / damage.WAITING).unlink(missing_ok=True)  # of a gate that was killed
         if not admit(store):
             time.sleep(HELD_LOOK_S)  # xosd or the operator moves the store away
             continue
         if store.name != damage.LONE_STORE and rules.may_lack_keys(before.logs, ledger.load(store).logs):
-            _say(f"the store {store} may lack records, so its server starts in {LATE_S:.0f} s")
-            time.sleep(LATE_S)
+            _say(f"the store {store} may lack records, so its server waits up to {LATE_S:.0f} s for the others to elect leaders")
+            _wait_for_leaders(store / damage.WAITING)
         return
+
+
+def _wait_for_leaders(mark: Path) -> None:
+    end_s, is_marked = time.monotonic() + LATE_S, True
+    try:
+        mark.touch()
+    except OSError as error:
+        is_marked = False
+        _say(f"xosd cannot shorten the wait: {error.strerror}")
+    while time.monotonic() < end_s and (mark.exists() or not is_marked):
+        time.sleep(HELD_LOOK_S)
+    mark.unlink(missing_ok=True)
 
 
 def _set_streams_aside(store: Path, found: Sequence[Finding]) -> Path:
@@ -118,6 +131,7 @@ def main(mode: str, *words: str) -> None:
     """See the module."""
     config_file = Path(words[-1])
     if mode == "start":
+        damage.drop_outdated_ledgers(config_file)  # a head's server may start before xosd has written its configuration
         _wait_for_admission(config_file)
         os.execv(words[0], words)  # noqa: S606  # no shell wanted
     elif store := store_of(config_file):

@@ -73,30 +73,15 @@ def survey(store: Path, before: Ledger, ends: Mapping[str, int], *, is_thorough:
             logs[name] = reader.before
         found += [Finding(name, text) for text in reader.damage[:1]]
     if store.name == damage.LONE_STORE and root.exists():  # a member of a cluster copies a missing stream
-        found += _vanished(root, before, logs)
+        found += [Finding(name, "its folder is missing") for name in before.logs if not (root / name).exists()]  # see `deletion`
     if before.is_sealed and not found:
         found = list(_changed_since_seal(before, logs))
     return Ledger(logs | {one.folder: before.logs.get(one.folder, Log()) for one in found}), found
 
 
-def _vanished(root: Path, before: Ledger, logs: dict[str, Log]) -> Iterator[Finding]:
-    """`deletion.announced` has taken the deleted streams out of the ledger."""
-    if not _has_run_since_seal(before, logs):
-        yield from (Finding(name, "its folder is missing") for name in before.logs if not (root / name).exists())
-
-
-def _same_logs(before: Ledger, logs: dict[str, Log]) -> dict[str, Log]:
-    return {name: old for name, old in before.logs.items() if name in logs and logs[name].created in (old.created, "")}
-
-
-def _has_run_since_seal(before: Ledger, logs: dict[str, Log]) -> bool:
-    """Tell whether an earlier release, which keeps no ledger, has run the server."""
-    return before.is_sealed and any(logs[name].last_seq > old.last_seq for name, old in _same_logs(before, logs).items())
-
-
 def _changed_since_seal(before: Ledger, logs: dict[str, Log]) -> Iterator[Finding]:
-    if not _has_run_since_seal(before, logs):
-        for name, old in _same_logs(before, logs).items():
+    for name, old in before.logs.items():
+        if name in logs and logs[name].created in (old.created, ""):
             yield from (
                 Finding(name, f"{file} has changed while the node was down") for file in rules.changed_files(old, logs[name])
             )

@@ -127,6 +127,9 @@ class FabricStore:
         now_s = time.monotonic()
         if why := damage.why_held(config.store_dir):
             await self._replace(config, why)
+        elif (waiting := config.store_dir / damage.WAITING).exists():
+            if await self._do_others_suffice(config):
+                waiting.unlink(missing_ok=True)
         elif now_s - self._surveyed_s >= SURVEY_S or now_s - self._thorough_s >= THOROUGH_S:
             await self._survey(config, now_s)
         elif config.clustered and (self._comparison.is_suspicious or now_s - self._compared_s >= COMPARE_S):
@@ -174,15 +177,18 @@ class FabricStore:
             await asyncio.to_thread(damage.hold, config.store_dir, why)
             await self._replace(config, why)
 
-    async def _replace(self, config: ServerConfig, why: str) -> None:
-        """An empty server has forgotten its votes and what it had acknowledged, so it may start only beside two whole ones."""
+    async def _do_others_suffice(self, config: ServerConfig) -> bool:
         own = f"{config.host}:{config.route_port}"
         system = await self._connect([peer for peer in config.peers if peer != own])
         try:
-            if not await _can_do_without(config, system):
-                return
+            return await _can_do_without(config, system)
         finally:
             await system.close()
+
+    async def _replace(self, config: ServerConfig, why: str) -> None:
+        """An empty server has forgotten its votes and what it had acknowledged, so it may start only beside two whole ones."""
+        if not await self._do_others_suffice(config):
+            return
         await asyncio.to_thread(self._end_server)
         folder = await asyncio.to_thread(_set_aside, config.store_dir, why)
         self._comparison = replicas.Comparison()
