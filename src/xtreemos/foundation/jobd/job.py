@@ -88,7 +88,9 @@ from xtreemos.foundation.jobd.model import (
     TakenOver,
     Used,
     parse_init_line,
+    verified,
     window_size,
+    with_checksum,
 )
 from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
 from xtreemos.foundation.jobd.reasons import REASON_SLOW_START
@@ -139,7 +141,7 @@ def read_record(folder: Path) -> dict[str, Any] | None:
         record = json.loads((folder / "exit.json").read_text())
     except (FileNotFoundError, ValueError):
         return None
-    return record if isinstance(record, dict) else None
+    return verified(record)
 
 
 def _set_size(terminal: int, rows: int, cols: int) -> None:
@@ -462,7 +464,8 @@ class Job:
                     if record.code is not None and not record.reason and self._carried and self._carried.has_unsent_output():
                         self._unsent = {UNSENT: True}
                     try:
-                        persist(self.folder, "exit.json", record.to_wire() | self._unsent, durable=self.request.stdio is Stdio.SPOOL)
+                        stored = with_checksum(record.to_wire() | self._unsent)
+                        persist(self.folder, "exit.json", stored, durable=self.request.stdio is Stdio.SPOOL)
                     except OSError as error:  # a full disk: nobody may hear of the end before it is safe, so it waits
                         print(f"jobd: exit of {self.request.job} is not written yet: {error}", file=sys.stderr, flush=True)
                         self._loop.call_later(PERSIST_RETRY_S, partial(self._carry_out, effects[done:]))

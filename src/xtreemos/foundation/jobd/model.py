@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -156,6 +157,19 @@ class ExitRecord:
         """Return the map of frames and of `exit.json`."""
         names = [name for name in self.__slots__ if name not in ("moved", "errno", "threads_max") or getattr(self, name)]
         return {name: getattr(self, name) for name in names}  # all values are plain: `asdict` would copy each of them
+
+
+def with_checksum(record: dict[str, Any]) -> dict[str, Any]:
+    """Return an exit record for the disk. Its checksum is a remainder by a prime, because jobd does not load zlib."""
+    return {**record, "check": int.from_bytes(json.dumps(record).encode()) % 4_294_967_291}
+
+
+def verified(stored: Any) -> dict[str, Any] | None:
+    """Return the exit record that `with_checksum` has stored; None if it is damaged. Those of release 0.5 have no checksum."""
+    if not isinstance(stored, dict):
+        return None
+    record = {name: value for name, value in stored.items() if name != "check"}
+    return record if "check" not in stored or with_checksum(record) == stored else None
 
 
 class Restore(msgspec.Struct, frozen=True):

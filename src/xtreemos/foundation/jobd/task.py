@@ -49,6 +49,8 @@ from xtreemos.foundation.jobd.model import (
     SuspendedFor,
     TaskRequest,
     parse_init_line,
+    verified,
+    with_checksum,
 )
 from xtreemos.foundation.jobd.reach import Reach, each, find_program, signal_program
 from xtreemos.foundation.jobd.spool import MemberSpools, Reader, SpoolStream
@@ -94,7 +96,7 @@ class Journal:
 
         While more tasks run than have ended, it waits up to GATHER_S for further ends. They then share xosd's commit and messages, too.
         """
-        self._waiting.append((json.dumps({"job": job, "exit": record}).encode() + b"\n", then))
+        self._waiting.append((json.dumps({"job": job, "exit": with_checksum(record)}).encode() + b"\n", then))
         if len(self._waiting) >= running_count and not self._is_due:
             self._is_due = True
             self._loop.call_later(0, self._write)
@@ -139,7 +141,7 @@ def read_journal(path: Path) -> Iterator[Noted]:
         if "forget" in said:
             found.pop(said["forget"], None)
         elif "exit" in said and job in found:
-            found[job] = Noted(job, found[job].meta, found[job].started_at, said["exit"])
+            found[job] = Noted(job, found[job].meta, found[job].started_at, verified(said["exit"]))
         elif "meta" in said:
             found[job] = Noted(job, said["meta"], float(said["at"]), None)
     yield from found.values()
