@@ -25,10 +25,10 @@ def path(tmp_path):
     return chain.path
 
 
-def words(tmp_path, *, contradicts_vo=False):
+def words(tmp_path, *contradictions):
     """Return the result of one whole pass."""
     checks = scrub.Scrub(NodePaths(tmp_path), "demo")
-    return [checks.look(0, contradicts_vo=contradicts_vo) for _ in range(10)][-1]
+    return [checks.look(0, contradictions) for _ in range(10)][-1]
 
 
 def accept(tmp_path):
@@ -43,9 +43,21 @@ def test_a_broken_chain_is_named_once_and_later_damage_again(tmp_path, monkeypat
     assert words(tmp_path) == {"audit-broken"}
     assert len(accept(tmp_path)) == 1
     assert words(tmp_path) == set()
-    assert words(tmp_path, contradicts_vo=True) == {"audit-broken"}
+    assert words(tmp_path, "it does not continue") == {"audit-broken"}
     assert len(accept(tmp_path)) == 2
-    assert words(tmp_path, contradicts_vo=True) == set()
+    assert words(tmp_path, "it does not continue") == set()
+
+
+@pytest.mark.parametrize(("part", "how"), [(0, "flip"), (2, "flip"), (1, "delete")])
+def test_a_broken_chain_of_a_purged_vo_is_named(tmp_path, path, part, how):
+    (tmp_path / "node/vo/demo").mkdir(parents=True)
+    (folder := tmp_path / "node/audits/old.0011").mkdir(parents=True)
+    parts = [one.rename(folder / f"20260101T000000-mrc-{one.name}") for one in parts_of(path)]
+    assert words(tmp_path) == set()
+    damage(parts[part], how)
+    assert words(tmp_path) == {"audit-broken"}
+    assert [line.startswith(f"{parts[-1]}: ") for line in accept(tmp_path)] == [True]
+    assert words(tmp_path) == set()
 
 
 def test_an_expired_segment_and_an_unfinished_line_are_no_damage(tmp_path, path):

@@ -1,4 +1,4 @@
-"""Reads a VO's audit logs and newest nightly backup again and again, since nothing else reads them before they are needed.
+"""Reads a VO's audit logs, those of purged VOs, and the newest nightly backup periodically: nothing else reads them before they are needed.
 
 A broken audit chain is evidence, so it is not repaired. Its findings stay in the file FINDINGS until the owner renames that to ACCEPTED.
 """
@@ -18,7 +18,8 @@ from typing import BinaryIO, Final
 from xtreemos.fabric import grow
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.atomic_files import write_atomically
-from xtreemos.node.vo import audit, backups
+from xtreemos.node.vo import archive, audit, backups
+from xtreemos.node.vo.audit import ACCEPTED
 from xtreemos.node.vo.head_files import HeadFiles
 from xtreemos.vo.audit.audit_log import parts_of, verify_rest
 from xtreemos.vo.errors import AuditBroken
@@ -26,7 +27,6 @@ from xtreemos.vo.errors import AuditBroken
 log = logging.getLogger(__name__)
 
 FINDINGS: Final = "audit.damaged"
-ACCEPTED: Final = "audit.accepted"
 FINDINGS_MAX: Final = 1000
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_PER_LOOK: Final = 12
@@ -46,12 +46,9 @@ class Scrub:
         self._backup: tuple[Path, int] | None = None
         self._is_backup_damaged = False
 
-    def look(self, now_s: float, *, contradicts_vo: bool) -> set[str]:
-        """Continue the checks, and return words of `troubles.TROUBLES`. `contradicts_vo`: the VO has noted another log of xosd. Raises OSError."""
-        found = self._read_audit(now_s)
-        if contradicts_vo:
-            found.append(f"{audit.audit_path(self._paths, self._vo)} does not continue the records that the VO has noted")
-        self._note(found)
+    def look(self, now_s: float, contradictions: Sequence[str] = ()) -> set[str]:
+        """Continue the checks, and return words of `troubles.TROUBLES`. `contradictions`: of xosd's log with the VO's note. Raises OSError."""
+        self._note([*self._read_audit(now_s), *contradictions])
         self._read_backup(now_s)
         words = {"audit-broken": (self._folder / FINDINGS).exists(), "backup-damaged": self._is_backup_damaged}
         return {word for word, applies in words.items() if applies}
@@ -59,7 +56,8 @@ class Scrub:
     def _read_audit(self, now_s: float) -> list[str]:
         if self._chunks is None and now_s - self._audit_s >= AGAIN_S:
             self._audit_s = now_s
-            self._chunks = itertools.chain.from_iterable(map(_breaks_in, audit.files_of(self._paths, self._vo)))
+            logs = [*audit.files_of(self._paths, self._vo), *archive.all_logs(self._paths)]
+            self._chunks = itertools.chain.from_iterable(map(_breaks_in, logs))
         chunks = list(itertools.islice(self._chunks or (), CHUNKS_PER_LOOK))
         if len(chunks) < CHUNKS_PER_LOOK:
             self._chunks = None

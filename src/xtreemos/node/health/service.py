@@ -87,7 +87,7 @@ class Health(Component):
         paths, vo = self._node.paths, runtime.vo
         try:
             found = await asyncio.to_thread(local.warnings, paths, usable_settings(paths), vo, time.time())
-            found |= await asyncio.to_thread(scrub.look, time.monotonic(), contradicts_vo=runtime.is_audit_contradicted)
+            found |= await asyncio.to_thread(scrub.look, time.monotonic(), runtime.audit_findings)
             self._warnings[vo] = found
         except (OSError, XosError) as error:
             log.info("VO %s: this node cannot check its stores: %s", vo, error)

@@ -51,3 +51,8 @@ def logs_of(paths: NodePaths, vo: str) -> list[Path]:
     """Return the audit logs of the purged VO of this name that was the last to write one."""
     logs = sorted((paths.private / "audits").glob(f"{vo}.*/*.jsonl"), key=lambda path: path.name)
     return [path for path in logs if path.parent == logs[-1].parent]
+
+
+def all_logs(paths: NodePaths) -> list[Path]:
+    """Return the audit logs of all purged VOs, without their numbered segments."""
+    return sorted((paths.private / "audits").glob("*/*[!0-9].jsonl"))

@@ -7,6 +7,7 @@ the last NOTE_S seconds before is not noted yet; and a node whose daemon itself 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import logging
@@ -20,7 +21,7 @@ from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.vo import archive
 from xtreemos.vo.audit import program_log
-from xtreemos.vo.audit.audit_log import Audit, Head, first_seq, parts_of, verify_file, verify_rest
+from xtreemos.vo.audit.audit_log import Audit, AuditRecord, Head, first_seq, parts_of, verify_file, verify_rest
 from xtreemos.vo.audit.search import Question, printable, subject_of
 from xtreemos.vo.errors import AuditBroken
 
@@ -28,6 +29,8 @@ log = logging.getLogger(__name__)
 
 NOTE_S: Final = 10.0
 AGAIN_S: Final = 30.0
+ACCEPTED: Final = "audit.accepted"
+"""Beside the log: the findings that the node's owner has accepted, one a line."""
 
 Ask = Callable[[str, Mapping[str, Any]], Awaitable[Any]]
 """(method of the CDA, params) -> its answer, asked as this node; raises XosError."""
@@ -39,30 +42,54 @@ async def noted_head(ask: Ask) -> Head | None:
     return Head(int(rows[0]["count"]), str(rows[0]["hash"])) if rows else None
 
 
-async def note_for_ever(vo: str, audit: Audit, ask: Ask) -> None:
-    """Keep the VO's note of `audit` not more than NOTE_S behind; ends, with the evidence kept, if the two contradict each other.
+async def note_for_ever(vo: str, audit: Audit, ask: Ask, report: Callable[[str], None]) -> None:
+    """Keep the VO's note of `audit` not more than NOTE_S behind. `report` hears the finding if the two contradict each other.
+
+    The note then stays as evidence until the owner has accepted the finding. After that the log itself records the finding.
+    """
+    accepted: Head | None = None
+    while True:
+        noted, reason = await _note_until_contradicted(vo, audit, ask, accepted)
+        finding = f"{audit.path} does not continue the {noted.count} records that the VO has noted (hash {noted.hash[:16]})"
+        if not await asyncio.to_thread(_is_accepted, audit.path, finding):
+            log.error("VO %s: %s; nothing of it is noted until the finding is accepted", vo, reason)
+            report(finding)
+        while not await asyncio.to_thread(_is_accepted, audit.path, finding):  # the owner renames a file
+            await asyncio.sleep(NOTE_S)
+        try:
+            audit.append(AuditRecord(int(time.time()), vo, "owner", "audit.accept", True, finding))
+            accepted = noted
+        except XosError as error:
+            log.info("VO %s: the accepted finding is not recorded yet: %s", vo, error)
+            await asyncio.sleep(AGAIN_S)
+
+
+def _is_accepted(path: Path, finding: str) -> bool:
+    with contextlib.suppress(OSError):  # nothing was ever accepted
+        return finding in path.with_name(ACCEPTED).read_text(errors="replace").splitlines()
+    return False
+
+
+async def _note_until_contradicted(vo: str, audit: Audit, ask: Ask, accepted: Head | None) -> tuple[Head, str]:
+    """Return the VO's note that the log contradicts, and why. The VO takes no note that is behind the `accepted` one.
 
     Compared is first what an earlier daemon left: a file that was cut meanwhile must not become the noted one by growing again.
     """
-    told: Head | None = None
-    compared = False
+    noted, compared = accepted, accepted is not None
     while True:
         try:
             if not compared:
-                await _compare(audit, await noted_head(ask))
+                await _compare(audit, noted := await noted_head(ask))
                 compared = True
             head = audit.position()
-            if head != told:
+            if noted is None or head.count > noted.count:
                 await audit.durable(head.count)
                 await ask("audit_note", {"count": head.count, "hash": head.hash})
-                told = head
-        except AuditBroken as error:
-            log.error("VO %s: %s; nothing of it is noted any more", vo, error.line())  # noqa: TRY400  # no bug of ours
-            return
+                noted = head
         except XosError as error:
-            if error.code == AuditBroken.code:
-                log.error("VO %s: %s; nothing of it is noted any more", vo, error.line())  # noqa: TRY400  # no bug of ours
-                return
+            if error.code == AuditBroken.code and not compared:
+                return noted or Head(0, ""), error.line()
+            compared &= error.code != AuditBroken.code
             log.info("VO %s: the audit is not noted now: %s", vo, error)
             await asyncio.sleep(AGAIN_S * random.uniform(0.5, 1.5))  # no secret
             continue

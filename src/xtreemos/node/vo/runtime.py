@@ -215,7 +215,7 @@ class VoRuntime:
         """This node's connections to other nodes, which a revocation has to find."""
         self._chains = ChainCache()
         self.audit = Audit(folder / "audit.jsonl")
-        self.is_audit_contradicted = False
+        self.audit_findings: list[str] = []
         self.programs = ProgramLog(folder, entry.vo, node)
         self.admission = Admission(issued.trust, self.revoked, self.audit, time.time, self.member)
         self.reach = Reach()
@@ -604,8 +604,7 @@ class VoRuntime:
                 await asyncio.sleep(random.uniform(0.5, 1.5))
 
     async def _note_audit(self) -> None:
-        await note_for_ever(self.vo, self.audit, self.ask_cda)
-        self.is_audit_contradicted = True
+        await note_for_ever(self.vo, self.audit, self.ask_cda, self.audit_findings.append)
 
     async def _watch_public(self, revocations: asyncio.Queue[WatchEvent]) -> None:
         """Follow the whole bucket or its excerpt, until this node is to hold the other one."""

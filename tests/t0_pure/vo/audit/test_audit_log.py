@@ -141,28 +141,27 @@ def test_a_note_only_goes_forward_and_each_node_has_its_own(world):
 
 
 def keep_noting(world, audit, rounds, between=lambda: None):
-    """Let a node note its audit for some rounds; returns whether it still would."""
+    """Let a node note its audit for some rounds; return its findings, and the VO's note."""
 
     async def work():
-        asked = []
+        asked, findings = [], []
 
         async def ask(method, params):
             asked.append(method)
             return await world.cda.call(method, N1, params)
 
-        noting = asyncio.create_task(note_for_ever("demo", audit, ask))
+        noting = asyncio.create_task(note_for_ever("demo", audit, ask, findings.append))
         async with asyncio.timeout(10):
             for _ in range(rounds):
                 before = asked.count("audit_note")
-                while asked.count("audit_note") == before and not noting.done():
+                while asked.count("audit_note") == before and not findings:
                     await asyncio.sleep(0.001)
                 between()
             await asyncio.sleep(0.01)
-        goes_on = not noting.done()
         noting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await noting
-        return goes_on, await noted_head(ask)
+        return findings, await noted_head(ask)
 
     return asyncio.run(work())
 
@@ -178,26 +177,32 @@ def test_a_node_notes_what_it_writes(world, audit):
     def decide():
         audit.append(AuditRecord(at=START, vo="demo", who="x", what="y", allowed=True))
 
-    goes_on, head = keep_noting(world, audit, 3, decide)
-    assert goes_on
+    findings, head = keep_noting(world, audit, 3, decide)
+    assert not findings
     assert head.count >= 12
     check_noted(audit.path, noted(head))
 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("deed", [cut, emptied, written_anew])
-@pytest.mark.log_warnings("nothing of it is noted any more")
+@pytest.mark.log_warnings("nothing of it is noted until")
 def test_a_daemon_that_starts_on_a_file_that_was_touched_says_so_and_leaves_the_note_alone(world, audit, deed, caplog):
     _on, before = keep_noting(world, audit, 1)
     deed(audit.path)
     again = filled(audit.path, 50, why="later")  # it must not help to have grown
     with caplog.at_level(logging.ERROR):
-        goes_on, head = keep_noting(world, again, 1)
-    again.close()
-    assert (goes_on, head) == (False, before)
-    assert "noted any more" in caplog.text
+        (finding,), head = keep_noting(world, again, 1)
+    assert head == before
+    assert "noted until" in caplog.text
     with pytest.raises(AuditBroken):
         check_noted(audit.path, noted(head))
+
+    audit.path.with_name(vo_audit.ACCEPTED).write_text(f"{finding}\n")
+    findings, head = keep_noting(world, again, 1)
+    again.close()
+    assert (findings, head.count > before.count) == ([], True)
+    check_noted(audit.path, noted(head))
+    assert finding in audit.path.read_text().splitlines()[-1], "the evidence is in the anchored log"
 
 
 @pytest.mark.usefixtures("at_once")
@@ -215,7 +220,7 @@ def test_a_vo_that_cannot_be_reached_is_asked_again(world, audit):
                 done.set()
             return result
 
-        noting = asyncio.create_task(note_for_ever("demo", audit, ask))
+        noting = asyncio.create_task(note_for_ever("demo", audit, ask, pytest.fail))
         await asyncio.wait_for(done.wait(), 10)
         noting.cancel()
         return (await world.cda.call("audit_heads", N1, {}))["heads"][0]["count"]
