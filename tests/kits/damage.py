@@ -29,7 +29,6 @@ OPTIONAL = Fate("stores", "restored from its spare copy; a deletion or an older 
 LIMITING = Fate("stores", "restored from its spare copy, unless it was written since")
 GRANTING = Fate("stores", "restored from its spare copy, unless it was written since or deleted")
 REWRITTEN = Fate("stores", "written anew, or not needed")
-UNCHECKED = Fate("stores", "the node starts, but the damage is not noticed")
 OF_NATS = Fate("", "the tests of the fabric's stores damage it")
 _KINDS = {
     RESTORED: """grid.json node/node.json node/reservations.json node/*.secret node/vo/*/*.secret node/owner.key node/fabric/*.pem
@@ -41,7 +40,7 @@ _KINDS = {
         node/vo/*/site/head.secret node/moved.json node/trusts.json""",
     Fate("stores", "rebuilt from its spare copy"): "node/accounts.sqlite*",
     Fate(
-        "stores", "begun anew, or without the ended attempts that have changed; a deletion or an older copy is not noticed"
+        "stores", "begun anew, or without the ended attempts that have changed; an older copy is not noticed"
     ): "node/jobs.sqlite* node/usage.sqlite*",
     Fate("stores", "copied from another core node, if its pages or its checksum are wrong"): "node/fs/*/mrc/db/*",
     Fate("logs", "copied from the primary"): "node/fs/*/standby/*/db/*",
@@ -57,7 +56,10 @@ _KINDS = {
         node/fs/*/mrc/lock node/fs/*/standby/*/lock node/fs/*/standby/*/port node/folders.lock node/vo/*/shut
         node/contact-* node/vo/*/contact-* node/job-addresses node/vo/*/audit.damaged node/vo/*/audit.accepted""",
     Fate("stores", "refused if it is needed"): "node/grow/*/*.json node/grow/*/*.snapshot",
-    UNCHECKED: "node/audits/*/* node/purge-* node/jobs/* node/images/*",
+    Fate("stores", "`xos health` names a broken chain; `dissolved` is restored from its spare copy"): "node/audits/*/*",
+    Fate("stores", "the purge ends all the same; without its mark it is as if it had never been confirmed"): "node/purge-*",
+    Fate("stores", "a job with a damaged exit record counts as lost; damaged output is not noticed"): "node/jobs/*",
+    Fate("stores", "pieces, catalogs and hashes are fetched or computed anew"): "node/images/*",
     OF_NATS: """node/fabric/*/jetstream/* node/fabric/jwt/* node/vo/*/site/*/jetstream/* node/vo/*/site/jwt/*
         node/fabric/*.ledger node/fabric/damaged/* node/fabric/*/found.txt node/fabric/*/lost/*
         node/vo/*/site/*.ledger node/vo/*/site/damaged/* node/vo/*/site/*/found.txt node/vo/*/site/*/lost/*""",

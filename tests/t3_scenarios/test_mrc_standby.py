@@ -19,7 +19,7 @@ from xtreemos.errors import PermissionRefused, RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.xtreemfs.lease.table_model import Fence
-from xtreemos.xtreemfs.model import Standby, VolumePolicy, VolumeRecord, make_ino
+from xtreemos.xtreemfs.model import DAMAGE_NOTE, Standby, VolumePolicy, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.errors import Replaced, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
 from xtreemos.xtreemfs.mrc.group import following, machine, shipping
@@ -132,6 +132,7 @@ def test_a_member_whose_scrub_finds_a_changed_name_is_copied_anew(tmp_path, monk
         await group.until(
             lambda: (server := group.running[group.record.node].server) and server.shipping.status()["copies"].get(victim)
         )
+        assert [note.parent.name for note in tmp_path.glob(f"*/{DAMAGE_NOTE}")] == [victim]
         await group.running.pop(victim).stop()
         with contextlib.closing(open_store(tmp_path / victim)) as store:
             assert schema.to_name(store.kv.get(schema.name_key(root, b"report-2"))).ino == made.entry.attr.ino

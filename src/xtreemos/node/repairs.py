@@ -1,7 +1,8 @@
 """Repairs a node's own damaged files, and keeps a note of each repair until the owner deletes it: the disk may be failing.
 
 Small files come back from `spares`, and the table of uids from its own spare. The job store is begun anew, so the job managers
-take its attempts for lost. So is the usage store. The file system's servers repair their files themselves.
+take its attempts for lost. So is the usage store. The file system's servers repair their files themselves,
+and a metadata server leaves a note of that.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextlib
 import logging
 import sqlite3
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -21,11 +22,14 @@ from xtreemos.foundation.util import databases
 from xtreemos.node import spares
 from xtreemos.node.jobs import attempt_store
 from xtreemos.node.usage import store as usage_store
+from xtreemos.xtreemfs.model import DAMAGE_NOTE
 
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 5.0
 NOTES_BYTES_MAX: Final = 1 << 20
+_UNSPARED: Final = ("jobs.sqlite", usage_store.FILE)
+"""These stores have no copy. Their spare is an empty file, which shows that the store has existed."""
 
 
 def notes_of(paths: NodePaths) -> Path:
@@ -35,7 +39,31 @@ def notes_of(paths: NodePaths) -> Path:
 
 def repair_files(paths: NodePaths, moment: spares.Moment) -> list[str]:
     """Examine the small files, and return a line for each repair. Blocks."""
-    return _noted(paths, spares.examine(paths, moment))
+    _mark_stores(paths)
+    return _noted(paths, [*spares.examine(paths, moment), *_take_server_notes(paths)])
+
+
+def _mark_stores(paths: NodePaths) -> None:
+    for path in (paths.private / name for name in _UNSPARED):
+        if path.exists() and not spares.spare_of(path).exists():
+            with contextlib.suppress(OSError):  # a full disk; the next look tries again
+                spares.spare_of(path).touch(0o600)
+
+
+def _take_server_notes(paths: NodePaths) -> Iterator[str]:
+    for note in (note for server in spares.SERVERS for note in paths.private.glob(f"{server}/{DAMAGE_NOTE}")):
+        with contextlib.suppress(OSError):  # `xos up` and xosd may both have found it
+            reason = note.read_text(errors="replace")
+            note.unlink()
+            yield f"the metadata in {note.parent} was damaged, and is copied anew from the primary: {reason}"
+
+
+def _notice_deletion(path: Path) -> str:
+    if path.name not in _UNSPARED or path.exists() or not spares.spare_of(path).exists():
+        return ""
+    databases.remove(path)
+    spares.spare_of(path).unlink()
+    return f"{path} was missing, and is begun anew"
 
 
 def repair_databases(paths: NodePaths) -> None:
@@ -46,7 +74,7 @@ def repair_databases(paths: NodePaths) -> None:
         (usage_store.FILE, usage_store.repair),
     ):
         try:
-            _log(_noted(paths, filter(None, [repair(paths.private / name)])))
+            _log(_noted(paths, filter(None, [_notice_deletion(paths.private / name) or repair(paths.private / name)])))
         except (OSError, sqlite3.Error) as error:  # such as a full disk; the file's user reports it if it cannot go on
             log.warning("%s cannot be examined: %s", paths.private / name, error)
 

@@ -86,7 +86,7 @@ def _words(_path: Path) -> None:
     """The readers of rules and words refuse what they cannot use, and report it."""
 
 
-_SERVERS: Final = ("fs/*/mrc", "fs/*/standby/*", "fs/*/site-*/mrc", "fs/*/site-*/standby/*")
+SERVERS: Final = ("fs/*/mrc", "fs/*/standby/*", "fs/*/site-*/mrc", "fs/*/site-*/standby/*")
 FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     "node.json": (SETTINGS, _json),
     "grid.json": (RECORD, _json),
@@ -96,10 +96,10 @@ FILES: Final[dict[str, tuple[Kind, Callable[[Path], object]]]] = {
     "vo/*/issuing.secret": (KEY, lambda path: authority_keys.IssuingKeys(authority_keys.load_vo(path.parent)).check()),
     **dict.fromkeys(("fabric/*.pem", "vo/*/site/*.pem"), (KEY, _words)),
     "fs/*/osd/osd-disk.json": (KEY, _json),
-    **{f"{server}/signing.key": (KEY, _signing_key) for server in _SERVERS},
-    **{f"{server}/group.json": (OPTIONAL_RECORD, _json) for server in _SERVERS},
+    **{f"{server}/signing.key": (KEY, _signing_key) for server in SERVERS},
+    **{f"{server}/group.json": (OPTIONAL_RECORD, _json) for server in SERVERS},
     **dict.fromkeys(("reservations.json", "vo/*/attributes.json", "core-backup.json"), (RECORD, _json)),
-    **dict.fromkeys(("vo/*/former-certificates", "stopped-at"), (RECORD, _words)),
+    **dict.fromkeys(("vo/*/former-certificates", "stopped-at", "audits/*/dissolved"), (RECORD, _words)),
     "vo/*/isolated": (MARK, _words),
     **dict.fromkeys(("grow.json", "moved.json", "cluster.json", "trusts.json", "vo/*/site/head.secret"), (OPTIONAL_RECORD, _json)),
     "vo/*/head-consent.json": (GRANTS, _json),

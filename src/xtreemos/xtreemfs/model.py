@@ -617,6 +617,8 @@ OSD_FREE_BYTES_MIN = 64 << 20  # an OSD with less gets no new files, nor one wit
 OSD_FREE_BYTES_MAX = 1 << 30
 OSD_RESERVE_BYTES = 64 << 20
 OSD_RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
+DAMAGE_NOTE = "store.damaged"
+"""A metadata server that replaces its damaged store leaves the reason in this file of its folder, for `node.repairs`."""
 OSD_BEAT_S = 10
 SEED_BYTES = 32
 """The length of a metadata server's stored signing key."""

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from kits.damage import damage
 from kits.images import converted, file, layer
 from xtreemos.errors import TryLater
 from xtreemos.foundation.jobd.sandbox import BadSandbox, SandboxSpec, SystemTree, write_bundle
@@ -63,6 +64,18 @@ def test_the_next_process_has_the_same_slots_and_closes_only_idle_ones(tmp_path,
     resumed.close_idle(names[:1], ROOM)
     assert [opened(resumed, image) == name for image, name in zip(images, names, strict=True)] == [True, False, True]
     assert not slots_in(tmp_path).by_number
+
+
+@pytest.mark.log_warnings("slot 1 is damaged")
+@pytest.mark.parametrize("name", ["1.catalog", "1.json"])
+@pytest.mark.parametrize("how", ["flip", "truncate", "delete"])
+def test_the_next_process_serves_no_damaged_slot(tmp_path, name, how):
+    slots, images = slots_in(tmp_path), [stored(tmp_path, text) for text in (b"1", b"2")]
+    names = [opened(slots, image) for image in images]
+    damage(tmp_path / "state/slots" / name, how)
+    resumed = slots_in(tmp_path, is_resumed=True)
+    assert [opened(resumed, image) == name for image, name in zip(images, names, strict=True)] == [False, True]
+    assert sorted(resumed.by_number) == [2, 3]
 
 
 def test_a_user_has_a_bounded_number_of_slots(tmp_path, monkeypatch):

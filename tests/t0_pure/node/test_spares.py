@@ -25,6 +25,7 @@ from xtreemos.node.spares import Moment
 from xtreemos.node.usage.store import UsageStore
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.vo.pki.authority_keys import found_vo, save
+from xtreemos.xtreemfs.model import DAMAGE_NOTE
 
 pytestmark = pytest.mark.log_warnings("spare copy|damaged")
 
@@ -197,6 +198,25 @@ def test_no_uid_changes_its_owner_and_the_other_databases_open(paths, older, how
     repairs.repair_databases(paths)
     assert numbers(paths) == before
     check_usable(paths)
+
+
+@pytest.mark.usefixtures("older")
+@pytest.mark.log_warnings("was missing")
+@pytest.mark.parametrize("name", ["jobs.sqlite", "usage.sqlite"])
+def test_a_deleted_job_or_usage_store_is_reported_once(paths, name):
+    repairs.repair_files(paths, Moment.RUNNING)
+    (paths.private / name).unlink()
+    for _start in range(2):
+        repairs.repair_databases(paths)
+    assert repairs.notes_of(paths).read_text().count(f"{name} was missing") == 1
+    check_usable(paths)
+
+
+def test_the_note_of_a_metadata_server_that_has_replaced_its_store_is_reported_once(paths):
+    (paths.private / "fs/x/standby/x" / DAMAGE_NOTE).write_text("a wrong checksum")
+    for _look in range(2):
+        repairs.repair_files(paths, Moment.RUNNING)
+    assert repairs.notes_of(paths).read_text().count("standby/x was damaged, and is copied anew from the primary: a wrong") == 1
 
 
 @pytest.mark.usefixtures("older")

@@ -82,10 +82,21 @@ class Slots:
             for folder in (self._folder, self._roots):
                 shutil.rmtree(folder, ignore_errors=True)
         self._folder.mkdir(parents=True, exist_ok=True)
-        for path in self._folder.glob("*.json"):
-            slot = self._mapped(msgspec.json.decode(path.read_bytes(), type=Record))
-            self.by_number[slot.record.number] = slot
-        self._last = max(self.by_number, default=0)  # the newest slot is never closed, so no number is used twice
+        numbers = {int(path.stem) for kind in ("json", "catalog") for path in self._folder.glob(f"*.{kind}")}
+        self.by_number |= {number: slot for number in numbers if (slot := self._resumed(number)) is not None}
+        self._last = max(numbers, default=0)  # the newest slot is never closed, so no number is used twice
+
+    def _resumed(self, number: int) -> Slot | None:
+        """Return a slot of the previous process; None if its files are damaged. Its jobs then get ESTALE, and later ones a new slot."""
+        try:
+            record = msgspec.json.decode((self._folder / f"{number}.json").read_bytes(), type=Record)
+            catalog = self._catalog(number)
+            if (record.number, record.image.digest) != (number, catalog.digest()):
+                raise BadImage("its catalog does not have the recorded digest")  # one warning for all damage
+        except (OSError, ValueError, BadImage) as error:
+            log.warning("slot %d is damaged, and is closed: %s", number, error)
+            return None
+        return Slot(record, catalog, layout_of(catalog))
 
     @property
     def size_bytes(self) -> int:
@@ -178,17 +189,17 @@ class Slots:
                 raise
             self._make_room(2 * len(data) + (1 << 20))
             self._write(record, data)
-        return self._mapped(record)
+        catalog = self._catalog(record.number)
+        return Slot(record, catalog, layout_of(catalog))
 
     def _write(self, record: Record, data: bytes) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
         write_atomically(self._folder / f"{record.number}.catalog", data)
         write_atomically(self._folder / f"{record.number}.json", msgspec.json.encode(record))
 
-    def _mapped(self, record: Record) -> Slot:
-        with (self._folder / f"{record.number}.catalog").open("rb") as file:
-            catalog = Catalog(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))
-        return Slot(record, catalog, layout_of(catalog))
+    def _catalog(self, number: int) -> Catalog:
+        with (self._folder / f"{number}.catalog").open("rb") as file:
+            return Catalog(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))
 
     def close_idle(self, in_use: Collection[str], size_bytes_max: int) -> None:
         """Close the longest unused slots while more than IDLE_MAX have no job, or all catalogs together are too large."""

@@ -236,8 +236,9 @@ def test_an_interrupted_purge_is_finished_after_the_loss_of_the_grid_file(paths,
     check_no_namesake(paths, "chem", b"n" * 32)
 
 
-def test_the_empty_mark_of_an_earlier_release_is_enough_for_a_purge(paths, tmp_path):
-    paths.purge_mark("chem").touch()
+@pytest.mark.parametrize("contents", [b"", b"r" * 16, b"r" * 31 + b"s"], ids=["of an earlier release", "truncated", "flipped"])
+def test_an_empty_or_damaged_mark_is_enough_for_a_purge(paths, tmp_path, contents):
+    paths.purge_mark("chem").write_bytes(contents)
     paths.grid_json.unlink()
     vo_purge.finish_marked(paths)
     assert [path.parent.parent.name for path in traces(tmp_path, "chem")] == ["audits"]

@@ -23,7 +23,7 @@ from xtreemos.foundation.util.async_tasks import cancel_all
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.foundation.util.log_limit import Repeats
 from xtreemos.xtreemfs.directory.interface import Directory
-from xtreemos.xtreemfs.model import MrcRecord, Standby
+from xtreemos.xtreemfs.model import DAMAGE_NOTE, MrcRecord, Standby
 from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.group.machine import Follower
 from xtreemos.xtreemfs.mrc.group.post import note_following, take
@@ -83,7 +83,14 @@ class Following:
         try:
             self._trail = open_trail(self._folder)
         except (StoreBroken, LogDamaged) as error:
-            log.warning(UNUSABLE, self._group, error)
+            self._report(error)
+
+    def _report(self, damage: XosError) -> None:
+        log.warning(UNUSABLE, self._group, damage)
+        try:
+            write_atomically(self._folder / DAMAGE_NOTE, damage.message.encode())
+        except OSError as error:
+            log.warning("`xos health` cannot report this damage: %s", error)
 
     @property
     def heard_s(self) -> float:
@@ -212,7 +219,7 @@ class Following:
             await trail.kv.scrub()
         except StoreBroken as error:
             if trail is self._trail:  # else a new copy has replaced it meanwhile
-                log.warning(UNUSABLE, self._group, error)
+                self._report(error)
                 self._damaged = trail
                 raise
 
