@@ -82,7 +82,9 @@ class Filled:
             async def leads(name=name):
                 if (await stream.stream_info(self.fabric, name, timeout_s=30))["cluster"].get("leader") == server:
                     return True
-                return not await stream.api(self.fabric, f"STREAM.LEADER.STEPDOWN.{name}", {"placement": {"preferred": server}})
+                with contextlib.suppress(XosError):  # an election is under way, or the server has just won it
+                    await stream.api(self.fabric, f"STREAM.LEADER.STEPDOWN.{name}", {"placement": {"preferred": server}})
+                return False
 
             await eventually(leads, f"{server} leads")
 

@@ -101,7 +101,7 @@ TROUBLES: Final = {
         "an audit log was changed or is damaged",
         "read /var/lib/xtreemos/node/vo/VO/audit.damaged there, find the cause, and then rename that file to audit.accepted",
         "stores",
-        details="A node checks its logs at its start and every hour, at 3 MiB a minute. The logs are evidence, and are not repaired.",
+        details="A node checks its logs at its start and every hour, at 3 MiB a minute. The logs are evidence, and are not repaired. After the renaming, the VO notes the log again once it has more records than before.",
     ),
     "backup-damaged": Trouble(
         "warn",
