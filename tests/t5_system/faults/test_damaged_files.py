@@ -23,7 +23,6 @@ NODE = "/var/lib/xtreemos/node"
 ROUNDS = [("stores", "flip"), ("logs", "truncate")] if IS_SHORT else list(itertools.product(("stores", "logs"), DAMAGES))
 AUDIT, BACKUP = "an audit log was changed", "backup of members and jobs is damaged"
 NAMED = {("stores", "flip"): (AUDIT, BACKUP), ("stores", "truncate"): (BACKUP,), ("stores", "delete"): (BACKUP,)}
-"""The first round leaves xosd's audit log in contradiction to the VO's note, which is reported only once."""
 DISK = "/var/lib/xtreemos/further"
 POLICY = "".join(f'forbid (principal == User::"{name}", action, resource);\n' for name in ("nobody", "none", "bob"))
 OWNERS_FILES = f"""set -e
@@ -117,10 +116,11 @@ class Trial:
             for text, remedy in {(one["text"], one["remedy"]) for one in problems} - seen:
                 print(f"health: {text}; {remedy}")
                 seen.add((text, remedy))
-                if remedy.startswith(f"read {NODE}/repairs there"):
-                    print(self.root(f"cat {NODE}/repairs; rm {NODE}/repairs"))
                 if "xos vo backup VO" in remedy:
                     self.root("xos vo backup demo")
+            if (notes := self.state / "node/repairs").exists() and any(f"read {NODE}/repairs" in one for _text, one in seen):
+                print(notes.read_text())  # the metadata servers add theirs later
+                notes.unlink()
             if (findings := self.state / "node/vo/demo/audit.damaged").exists() and any(
                 findings.name in one for _text, one in seen
             ):

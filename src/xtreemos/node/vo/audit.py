@@ -21,7 +21,7 @@ from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.vo import archive
 from xtreemos.vo.audit import program_log
-from xtreemos.vo.audit.audit_log import Audit, AuditRecord, Head, first_seq, parts_of, verify_file, verify_rest
+from xtreemos.vo.audit.audit_log import GENESIS, Audit, AuditRecord, Head, first_seq, parts_of, verify_file, verify_rest
 from xtreemos.vo.audit.search import Question, printable, subject_of
 from xtreemos.vo.errors import AuditBroken
 
@@ -50,7 +50,7 @@ async def note_for_ever(vo: str, audit: Audit, ask: Ask, report: Callable[[str],
     accepted: Head | None = None
     while True:
         noted, reason = await _note_until_contradicted(vo, audit, ask, accepted)
-        finding = f"{audit.path} does not continue the {noted.count} records that the VO has noted (hash {noted.hash[:16]})"
+        finding = f"{audit.path} is broken or does not continue the VO's note ({noted.count} records, hash {noted.hash[:16]})"
         if not await asyncio.to_thread(_is_accepted, audit.path, finding):
             log.error("VO %s: %s; nothing of it is noted until the finding is accepted", vo, reason)
             report(finding)
@@ -88,7 +88,7 @@ async def _note_until_contradicted(vo: str, audit: Audit, ask: Ask, accepted: He
                 noted = head
         except XosError as error:
             if error.code == AuditBroken.code and not compared:
-                return noted or Head(0, ""), error.line()
+                return noted or Head(0, GENESIS), error.line()
             compared &= error.code != AuditBroken.code
             log.info("VO %s: the audit is not noted now: %s", vo, error)
             await asyncio.sleep(AGAIN_S * random.uniform(0.5, 1.5))  # no secret
