@@ -120,6 +120,8 @@ class RevokedClients:
         """Take the present `nats_revocations`. The tokens of logins that are dated up to `logins_ended_at` are revoked, too."""
         self._void, self._logins_ended_at, now = void, logins_ended_at, int(time.time())
         if len(void) <= LISTED_MAX and now >= logins_ended_at + CREDENTIAL_S_MAX + SKEW_S:
+            if self._is_needed.is_set():
+                self._due.set()  # the published accounts may still omit keys
             self._is_needed.clear()
             return
         if not self._is_needed.is_set():

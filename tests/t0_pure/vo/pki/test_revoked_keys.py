@@ -65,6 +65,9 @@ def test_a_connected_client_is_found_when_a_burst_of_revocations_omits_its_key()
         clients.update(revoked)
     assert due.is_set()
     assert shown.keys.nats.public in listed.select(revoked, START)
+    due.clear()
+    clients.update({shown.keys.nats.public: far})
+    assert due.is_set(), "when the others have expired, an omitted key must be published before the watch ends"
 
 
 def test_records_stay_small_for_a_name_that_is_used_again_and_for_a_login_with_many_jobs(world):
