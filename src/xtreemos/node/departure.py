@@ -176,7 +176,7 @@ class Departure:
         """Try a checkpoint, and tell whether no further one is needed. A job that wants no warning ends in its periodic one."""
         if guest.saving is Saving.BY_AGENT:
             await self._ask_agent_to_save(running)
-            return True
+            return False
         async with self._saving:
             self._moves.saver.cancel_rounds(running)
             try:

@@ -21,7 +21,7 @@ SECONDS = st.floats(0, 1e6)
         (Guest(900, is_repeatable=True), Plan(70, 70, (), None, 70)),
         (Guest(900, is_repeatable=True, is_service=True), Plan(0, 70, (), None, 0)),
         (Guest(5, is_repeatable=True, saving=Saving.PERIODIC), Plan(0, 35, (0, 55), None, 70)),
-        (Guest(5, is_repeatable=True, saving=Saving.BY_AGENT), Plan(55, 55, (55,), None, 70)),
+        (Guest(5, is_repeatable=True, saving=Saving.BY_AGENT), Plan(0, 35, (0, 55), None, 70)),
         (Guest(5, 200 << 20, saving=Saving.FOR_RESTART), Plan(25, 35, (25,), None, 70)),
         (Guest(5, notice_s=20), Plan(50, 50, (), 50, 70)),
         (Guest(5, notice_s=300), Plan(0, 35, (), 0, 70)),

@@ -87,7 +87,7 @@ def plan(guest: Guest, window_s: float) -> Plan:
         0.0, window_s - SAVE_LEAD_S - LEAD_COSTS * guest.memory_bytes / SAVED_BYTES_A_SECOND - (guest.notice_s or 0.0)
     )
     saves_s: tuple[float, ...] = () if guest.saving is Saving.NONE else (last_save_s,)
-    if guest.saving is Saving.PERIODIC:
+    if guest.saving in (Saving.PERIODIC, Saving.BY_AGENT):  # the node does not know how long all parts take
         saves_s = (0.0, *saves_s)
     end_s = window_s
     if guest.is_repeatable and not saves_s:
