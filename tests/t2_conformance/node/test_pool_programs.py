@@ -1,6 +1,7 @@
 """A pool's start and stop programs."""
 
 import asyncio
+import fcntl
 import os
 
 import pytest
@@ -20,7 +21,9 @@ def program(tmp_path):
 
 
 def test_a_program_gets_the_name_as_its_argument_and_the_token_as_its_input(program, tmp_path):
-    asyncio.run(programs.run(program(f'(echo "$*"; cat) >{tmp_path}/got'), "p-1", limit_s=30, token="xos1.secret"))
+    asyncio.run(
+        programs.run(program(f'(echo "$*"; cat) >{tmp_path}/got'), "p-1", tmp_path / "locks", limit_s=30, token="xos1.secret")
+    )
     assert (tmp_path / "got").read_text() == "p-1\nxos1.secret\n"
 
 
@@ -31,9 +34,9 @@ def test_a_program_gets_the_name_as_its_argument_and_the_token_as_its_input(prog
         ("exec sleep 1000", 0.1, "did not end within"),
     ],
 )
-def test_a_failure_is_described_without_the_token(program, script, limit_s, said):
+def test_a_failure_is_described_without_the_token(program, tmp_path, script, limit_s, said):
     with pytest.raises(programs.ProgramFailed, match=said):
-        asyncio.run(programs.run(program(script), "p-1", limit_s=limit_s, token="xos1.secret"))
+        asyncio.run(programs.run(program(script), "p-1", tmp_path / "locks", limit_s=limit_s, token="xos1.secret"))
 
 
 @pytest.mark.parametrize("changed", ["start", "."])
@@ -44,5 +47,14 @@ def test_a_program_that_others_can_replace_is_refused(program, tmp_path, changed
     with pytest.raises(UsageError, match="changed by other users"):
         programs.checked(path)
     with pytest.raises(programs.ProgramFailed, match="changed by other users"):
-        asyncio.run(programs.run(path, "p-1", limit_s=30))
+        asyncio.run(programs.run(path, "p-1", tmp_path / "locks", limit_s=30))
+    assert not (tmp_path / "ran").exists()
+
+
+def test_a_program_waits_for_an_earlier_one_for_the_same_machine(program, tmp_path):
+    (tmp_path / "locks").mkdir()
+    with (tmp_path / "locks/p-1").open("w") as earlier:
+        fcntl.flock(earlier, fcntl.LOCK_EX)
+        with pytest.raises(programs.ProgramFailed, match="did not end within"):
+            asyncio.run(programs.run(program(f"touch {tmp_path}/ran"), "p-1", tmp_path / "locks", limit_s=0.5))
     assert not (tmp_path / "ran").exists()

@@ -12,6 +12,7 @@ from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.store import damage
 from xtreemos.fabric.stream import stream_names
 from xtreemos.node.core import old_logins
+from xtreemos.node.pools import record as pool_records
 from xtreemos.node.vo import backups
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -35,12 +36,15 @@ async def recover(runtime: VoRuntime, store: Path, folder: Path, day: str | None
             damage.mark_lost(store, account, [REGISTRY])  # until the logins have ended
         with damage.restoring(store.parent, account) as lost:
             await backups.recover(runtime.fabric, folder, source.name, lost=lost, after=bar_logins if REGISTRY in lost else None)
-            ended = await _end_logins(runtime) if REGISTRY in lost else 0
+            ended = await _after_registry(runtime) if REGISTRY in lost else 0
     except OSError as error:
         raise TryLater(f"the restore is unfinished: {error}", "check the disk, and repeat the command") from error
     return {"day": source.name, "logins_ended": ended, "not_in_backup": sorted(set(lost) - set(grow.names_in(source)))}
 
 
-async def _end_logins(runtime: VoRuntime) -> int:
+async def _after_registry(runtime: VoRuntime) -> int:
+    """End what the restored registry cannot vouch for, and return the number of logins among that."""
     await old_logins.before_serving(runtime.fabric)
-    return await old_logins.end_known((await runtime.served_cda()).desk)
+    desk = (await runtime.served_cda()).desk
+    await pool_records.note_restore(desk.registry)
+    return await old_logins.end_known(desk)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from pathlib import Path
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -34,7 +35,7 @@ Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 
 
 class Pool:
-    """One pool under fixed settings. `work` has the running programs by machine, and outlasts a change of the settings."""
+    """One pool under fixed settings. For `locks` see `programs.run`."""
 
     def __init__(
         self,
@@ -46,10 +47,11 @@ class Pool:
         audit: Audit,
         survey: Callable[[Question], Awaitable[Survey | None]],
         spawn: Spawn,
-        work: dict[str, asyncio.Task[None]],
+        locks: Path,
     ) -> None:
         self.name, self.settings, self.record = name, settings, record
-        self._desk, self._audit, self._ask, self._spawn, self._work = desk, audit, survey, spawn, work
+        self._desk, self._audit, self._ask, self._spawn, self._locks = desk, audit, survey, spawn, locks
+        self._work: dict[str, asyncio.Task[None]] = {}
         self._attested = Attested(owner=settings.owner, labels=tuple(settings.labels))
         self._supply = Supply(workers_max=settings.machines_max, submit_s=SUBMIT_S, keys=record.machines)
         self._retirement = Retirement(idle_s=settings.idle_s, machines_max=settings.machines_max)
@@ -58,6 +60,11 @@ class Pool:
         self._failures: dict[str, str] = {}
         """By machine, the latest error of its start or stop."""
         self._stopped: list[str] = []
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Begin no further stop, because a successor may use the machines' names again."""
+        self._is_closed = True
 
     async def look(self, is_node: Callable[[str], bool]) -> None:
         """Do what is due. `is_node` is this node's view of the registry, which may be behind. Raises XosError."""
@@ -65,21 +72,20 @@ class Pool:
             await self._forget(self._stopped[-1])
             self._supply.removed(Removed(self._stopped.pop()))
         keys, shape = self._supply.keys, self.record.shape
-        is_starting = any(not self._reports.get(name, Report(phase="starting")).has_worked for name in keys)
         asked = Question(
             pool=self.name,
             machines=keys,
             leaving=self._retirement.leaving,
             shape=shape,
             attested=self._attested,
-            is_starting=is_starting,
+            machines_max=self.settings.machines_max,
             empties=self.settings.empties,
         )
         self._survey = survey = await self._ask(asked)
         self._reports = {name: await self._report(name, is_node=is_node(name)) for name in keys}
         wanted = None
         if survey is not None:
-            wanted = survey.wanted if shape else int(not survey.uses)  # the first machine shows which jobs fit the pool
+            wanted = survey.wanted if shape else int(survey.shape is None)  # the first machine shows which jobs fit the pool
             was_leaving = self._retirement.leaving
             self._retirement.look(survey.uses, survey.wanted, time.monotonic())
             if survey.shape and (shape is None or self._retirement.leaving != was_leaving):
@@ -92,13 +98,14 @@ class Pool:
 
     async def _report(self, name: str, *, is_node: bool) -> Report:
         before = self._reports.get(name, Report(phase="starting"))
-        has_worked = before.has_worked or (self._survey is not None and name in self._survey.uses)
+        use = self._survey.uses.get(name) if self._survey else None
+        has_worked = before.has_worked or (use is not None and not use.is_closed)
         started = self.record.machines[name]
         if has_worked and is_node:
             return Report(phase="serving", has_worked=True)
         if await self._is_own_node(name):
             return Report(phase="serving", has_worked=has_worked)
-        trouble = self._failures.get(name, "")
+        trouble = self._failures.get(name, "it has joined, and never taken jobs" if before.phase == "serving" else "")
         if before.phase == "starting" and not trouble:
             if self._desk.now() < started.at + self.settings.start_s:
                 return before
@@ -149,7 +156,7 @@ class Pool:
 
     async def _start(self, name: str, token: str) -> None:
         try:
-            await programs.run(self.settings.start, name, limit_s=self.settings.start_s, token=token)
+            await programs.run(self.settings.start, name, self._locks, limit_s=self.settings.start_s, token=token)
         except XosError as error:
             log.warning("machine %s is not started: %s", name, error)
             self._failures[name] = error.message
@@ -160,11 +167,11 @@ class Pool:
     async def _stop(self, name: str, earlier: asyncio.Task[None] | None) -> None:
         if earlier is not None:  # a start program could otherwise create the machine after its stop
             await asyncio.wait([earlier])
-        if name in self._stopped or name not in self.record.machines or name in self._supply.keys:
+        if self._is_closed or name in self._stopped or name not in self.record.machines or name in self._supply.keys:
             return
         try:
             await self._withdraw(name)
-            await programs.run(self.settings.stop, name, limit_s=STOP_S)
+            await programs.run(self.settings.stop, name, self._locks, limit_s=STOP_S)
             await self._note("pool.stop", name)
         except XosError as error:
             log.warning("machine %s is not stopped: %s", name, error)
@@ -208,8 +215,8 @@ class Pool:
     def _state(self, name: str) -> str:
         if name not in self._supply.keys:
             return "stopping"
-        if not self._reports.get(name, Report(phase="starting")).has_worked:
-            return "starting"
         if name in self._retirement.leaving:
             return "leaving"
+        if not self._reports.get(name, Report(phase="starting")).has_worked:
+            return "starting"
         return "unknown" if self._survey is None else "up" if name in self._survey.uses else "silent"

@@ -33,14 +33,17 @@ def checked(program: str) -> str:
     return os.path.realpath(program)
 
 
-async def run(program: str, machine: str, *, limit_s: float, token: str = "") -> None:
+async def run(program: str, machine: str, locks: Path, *, limit_s: float, token: str = "") -> None:
     """Run `program MACHINE` with the token on its standard input. The time limit also holds if this daemon dies.
+
+    The programs for one machine take turns by a file in the folder `locks`, also with those that an earlier daemon has left.
 
     Raises:
         ProgramFailed: with the program's last line, which lacks the token.
     """
-    words = ["timeout", f"--kill-after={KILL_S}", f"{limit_s:g}"]
+    words = ["timeout", f"--kill-after={KILL_S}", f"{limit_s:g}", "flock", "--close", str(locks / machine)]
     try:
+        locks.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryFile() as output:  # a process that the program leaves behind would keep a pipe open
             process = await asyncio.create_subprocess_exec(
                 *words, checked(program), machine, stdin=asyncio.subprocess.PIPE, stdout=output, stderr=output, cwd="/",

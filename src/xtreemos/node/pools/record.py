@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from xtreemos.aem.manager.scheduling.pool_demand import Shape
+from xtreemos.errors import NotFound
 from xtreemos.vo.model import Record
 from xtreemos.vo.registry.store import RecordTable, Registry
 
@@ -23,6 +24,8 @@ class PoolRecord(Record, frozen=True, kw_only=True):
     machines_max: int = 0
     shape: Shape | None = None
     machines: dict[str, Started] = msgspec.field(default_factory=dict)
+    is_restored: bool = False
+    """The record is from a backup, and may lack machines."""
 
 
 def pools_in(registry: Registry) -> RecordTable[PoolRecord]:
@@ -39,5 +42,12 @@ async def note_restore(registry: Registry) -> None:
     """Have each pool stop the machines that it may have started after the restored backup. Raises XosError."""
     table = pools_in(registry)
     for pool, held in (await table.all_held()).items():
-        unknown = {name: Started() for name in machine_names(pool, held.record.machines_max)}
-        await table.replace(pool, held, msgspec.structs.replace(held.record, machines=unknown | held.record.machines))
+        await table.replace(pool, held, msgspec.structs.replace(held.record, is_restored=True))
+
+
+def with_unknown_machines(pool: str, machines_max: int, record: PoolRecord | None) -> PoolRecord:
+    """Return a restored record in which each free name is a start that has timed out. Raises NotFound."""
+    if record is None:
+        raise NotFound(f"pool {pool} was removed")
+    unknown = dict.fromkeys(machine_names(pool, max(machines_max, record.machines_max)), Started())
+    return msgspec.structs.replace(record, machines=unknown | record.machines, machines_max=machines_max, is_restored=False)

@@ -12,7 +12,10 @@ STUCK_S: Final = 300.0
 
 
 class Retirement:
-    """A machine is asked to leave when it has been idle or dispensable for `idle_s`, and until jobs wait for a further machine."""
+    """A machine is asked to leave when it has been idle or dispensable for `idle_s`, and until jobs wait for a further machine.
+
+    An idle machine that takes no jobs is of no use to those jobs, so it leaves anyway.
+    """
 
     def __init__(self, *, idle_s: float, machines_max: int) -> None:
         self._idle_s, self._machines_max = idle_s, machines_max
@@ -25,7 +28,11 @@ class Retirement:
         """Take a survey. The machines beyond the largest number are asked at once, and whether jobs wait or not."""
         by_use = sorted(uses, key=lambda name: (name not in self.leaving, uses[name].jobs, name))
         excess = by_use[: max(0, len(uses) - self._machines_max)]
-        spare = [name for name, use in uses.items() if not wanted and (use.is_idle or use.is_dispensable)]
+        spare = [
+            name
+            for name, use in uses.items()
+            if ((use.is_idle and use.is_closed) if wanted else (use.is_idle or use.is_dispensable))
+        ]
         self._spare_s = {name: self._spare_s.get(name, now_s) for name in spare}
         due = [name for name, since_s in self._spare_s.items() if now_s - since_s >= self._idle_s]
         if any(uses[name].is_idle and name not in self.leaving for name in spare):  # jobs could move there, and would move twice

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import time
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -21,7 +22,7 @@ from xtreemos.node.config import POOL_MACHINES_MAX, FollowedSettings, PoolSettin
 from xtreemos.node.context import Node
 from xtreemos.node.pools import programs
 from xtreemos.node.pools.driver import Pool
-from xtreemos.node.pools.record import PoolRecord, pools_in
+from xtreemos.node.pools.record import PoolRecord, pools_in, with_unknown_machines
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.cda.core.context import CdaContext
 from xtreemos.vo.records.sites import CORE_SITE
@@ -42,7 +43,7 @@ class Pools:
         self._settings = FollowedSettings(node.paths)
         self._records: dict[str, PoolRecord] = {}
         self._pools: dict[str, Pool] = {}
-        self._work: dict[str, asyncio.Task[None]] = {}
+        self._has_looked = False
         self._turn, self._is_due = asyncio.Lock(), asyncio.Event()
 
     async def run(self) -> None:
@@ -66,13 +67,18 @@ class Pools:
         settings = self._own_settings()
         if is_thorough:
             self._records = {name: held.record for name, held in (await self._table.all_held()).items()}
+            self._has_looked = True
         for name in () if is_thorough else settings:
             if (held := await self._table.get(name)) is not None:
                 self._records[name] = held.record
             else:
                 self._records.pop(name, None)
         own = {name: one for name, one in self._records.items() if one.host == self._runtime.node and name in settings}
-        self._pools = {name: self._pool(name, settings[name], record) for name, record in own.items()}
+        for name in [name for name, record in own.items() if record.is_restored]:
+            own[name] = await self._table.change(name, partial(with_unknown_machines, name, settings[name].machines_max))
+        before, self._pools = self._pools, {name: self._pool(name, settings[name], record) for name, record in own.items()}
+        for pool in set(before.values()).difference(self._pools.values()):
+            pool.close()
         for pool in self._pools.values():
             await pool.look(self._runtime.nodes.__contains__)
 
@@ -80,8 +86,8 @@ class Pools:
         """Begin anew after a change of the settings, and after a write to the record that the pool has not made or seen succeed."""
         if (pool := self._pools.get(name)) and (pool.settings, pool.record.machines) == (settings, record.machines):
             return pool
-        audit, spawn = self._runtime.audit, self._node.spawn
-        return Pool(name, settings, record, desk=self._desk, audit=audit, survey=self._survey, spawn=spawn, work=self._work)
+        audit, spawn, locks = self._runtime.audit, self._node.spawn, self._node.paths.run / "pools" / self._runtime.vo
+        return Pool(name, settings, record, desk=self._desk, audit=audit, survey=self._survey, spawn=spawn, locks=locks)
 
     async def _survey(self, asked: Question) -> Survey | None:
         """Ask the core node that runs the job manager; None if no manager can tell."""
@@ -98,7 +104,8 @@ class Pools:
         return None
 
     def _troubles(self, name: str) -> list[str]:
-        record = self._records[name]
+        if (record := self._records.get(name)) is None:
+            return ["the VO has no record of it, as after a restore; run `xos pool set` or `xos pool remove` for it"]
         if name in self._pools:
             return self._pools[name].troubles()
         is_unattended = record.host == self._runtime.node or self._runtime.is_removed(record.host)
@@ -107,7 +114,7 @@ class Pools:
     @property
     def has_trouble(self) -> bool:
         """Whether a pool needs an administrator."""
-        return any(map(self._troubles, self._records))
+        return any(map(self._troubles, self._records.keys() | self._own_settings().keys())) if self._has_looked else False
 
     # -- for root --------------------------------------------------------------------------------------------------------
 
@@ -116,7 +123,9 @@ class Pools:
         async with self._turn:
             await self._look(is_thorough=True)
         rows = []
-        for name, record in sorted(self._records.items()):
+        for name, record in sorted(
+            (dict.fromkeys(self._own_settings(), PoolRecord(host=self._runtime.node)) | self._records).items()
+        ):
             pool = self._pools.get(name)
             unknown = [
                 {"node": node, "state": "unknown", "jobs": None, "started_at": one.at} for node, one in record.machines.items()
@@ -141,13 +150,14 @@ class Pools:
             attested_attributes.checked(attested_attributes.Attested(owner=settings.owner, labels=tuple(settings.labels)))
 
             def taken_over(record: PoolRecord | None) -> PoolRecord:
-                record = record or PoolRecord(host="")
+                record = record or PoolRecord(host="", is_restored=before is not None)
                 shape = None if "start" in changes else record.shape  # the program may now start another kind of machine
                 return replace(record, host=self._runtime.node, machines_max=settings.machines_max, shape=shape)
 
             self._save(name, settings)
-            await self._table.change(name, taken_over)
-            self._pools.pop(name, None)
+            self._records[name] = await self._table.change(name, taken_over)
+            if (pool := self._pools.pop(name, None)) is not None:  # this also ends a pause after failures
+                pool.close()
         self._is_due.set()
 
     async def remove(self, name: str) -> None:

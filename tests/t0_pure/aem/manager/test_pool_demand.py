@@ -8,7 +8,7 @@ from xtreemos.aem.detached.model import Capacity
 from xtreemos.aem.detached_options import DetachedOptions, Parts
 from xtreemos.aem.manager.events import AnswerNode
 from xtreemos.aem.manager.node_directory import DOWN_S
-from xtreemos.aem.manager.scheduling.pool_demand import ASKED_S, IGNORED_S, REFUSED_S, Question, Shape, Survey
+from xtreemos.aem.manager.scheduling.pool_demand import ASKED_S, IGNORED_S, REFUSED_S, Question, Shape, Survey, Use
 from xtreemos.aem.scheduling.model import OVERBOOKING
 from xtreemos.foundation import gpus
 from xtreemos.foundation.values.attested_attributes import Attested
@@ -70,8 +70,20 @@ def test_a_job_that_an_idle_machine_does_not_take_counts_only_once_an_hour(bench
 
     bench.excluded.add(("p-1", "arch==x86_64"))
     bench.submit(1, where="arch==x86_64")
-    assert [after(REFUSED_S, is_starting=True) for _ in range(2)] == [1, 1]
-    assert [after(0), after(REFUSED_S), after(IGNORED_S / 2), after(IGNORED_S / 2)] == [1, 0, 0, 1]
+    assert (survey(bench).wanted, after(0), after(REFUSED_S)) == (1, 0, 0)
+    assert survey(bench).wanted == 0, "the idle machine was stopped"
+    assert (after(IGNORED_S / 2), after(IGNORED_S / 2)) == (0, 1)
+
+
+def test_a_parallel_job_wants_the_machines_that_it_lacks_while_the_pool_has_some_left(bench):
+    bench.beat("p-1")
+    bench.submit(1, course=DetachedOptions(parts=Parts(3)))
+    assert [survey(bench, "p-1", machines_max=most).wanted for most in (5, 1)] == [2, 0]
+
+
+def test_a_machine_that_takes_no_jobs_is_told_apart_and_shows_no_shape(bench):
+    bench.beat("p-1", draining=True)
+    assert survey(bench, "p-1", shape=None) == Survey(0, {"p-1": Use(0, is_idle=True, is_closed=True)})
 
 
 @pytest.mark.parametrize(

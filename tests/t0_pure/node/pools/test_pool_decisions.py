@@ -55,6 +55,11 @@ def test_a_machine_is_asked_to_leave_after_the_idle_time_and_until_jobs_wait():
     assert leaving(retirement, 22, wanted=1, a=IDLE) == leaving(retirement, 99, wanted=1, a=IDLE) == []
 
 
+def test_an_idle_machine_that_takes_no_jobs_leaves_although_jobs_wait():
+    retirement, closed = Retirement(idle_s=10, machines_max=5), Use(0, is_idle=True, is_closed=True)
+    assert [leaving(retirement, now_s, wanted=1, a=closed, b=IDLE) for now_s in (0, 10, 11)] == [[], ["a"], ["a"]]
+
+
 def test_no_machine_is_emptied_while_an_idle_one_could_get_its_jobs():
     retirement = Retirement(idle_s=10, machines_max=5)
     leaving(retirement, 0, a=LIGHT, b=BUSY)

@@ -19,7 +19,7 @@ from xtreemos.foundation.values.attested_attributes import Attested
 ASKED_S: Final = 10.0
 """A request to leave ends so long after the pool has last repeated it."""
 REFUSED_S: Final = 5.0
-"""A job that waits so long beside an idle machine of a pool gains nothing by a further one."""
+"""A job that waits beside enough idle machines of a pool gains nothing by a further one. After this time that is remembered."""
 IGNORED_S: Final = 3600.0
 """Such a job counts again after this time, because rules and programs change."""
 LIGHT_PART: Final = 2
@@ -34,24 +34,25 @@ class Shape(msgspec.Struct, frozen=True):
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """`machines` are the pool's nodes, and those in `leaving` are asked to leave. `is_starting`: further machines are on their way."""
+    """`machines` are the pool's nodes, and those in `leaving` are asked to leave."""
 
     pool: str
     machines: list[str] = []
     leaving: list[str] = []
     shape: Shape | None = None
     attested: Attested = Attested()
-    is_starting: bool = False
+    machines_max: int = 1
     empties: bool = True
     """Whether the pool empties machines that are nearly idle."""
 
 
 class Use(msgspec.Struct, frozen=True):
-    """`is_dispensable`: the machine is nearly idle, and its jobs fit on other nodes."""
+    """`is_dispensable`: the machine is nearly idle, and its jobs fit on other nodes. `is_closed`: it takes no jobs."""
 
     jobs: int
     is_idle: bool
     is_dispensable: bool = False
+    is_closed: bool = False
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -130,10 +131,11 @@ class PoolDemand:
         if asked.leaving:
             self._leaving[asked.pool] = now_s + ASKED_S, asked.leaving
         own = [live[name] for name in asked.machines if name in live and live[name].facts]
-        idle = [node for node in own if _is_idle(node) and not node.draining]
-        staying = [node for node in live.values() if node.name not in asked.leaving and not any(node is one for one in idle)]
-        model = next(iter(idle if asked.shape else idle or own), None)
-        wanted = self._wanted(asked, asked.shape, now_s, has_idle=bool(idle)) if asked.shape else 0
+        taking = [node for node in own if node.state().is_open]
+        idle = {node.name: node for node in taking if _is_idle(node)}
+        staying = [node for node in live.values() if node.name not in asked.leaving and node.name not in idle]
+        model = next(iter(idle.values() if idle or asked.shape else taking), None)
+        wanted = self._wanted(asked, asked.shape, len(idle), now_s) if asked.shape else 0
         uses, may_empty = {}, asked.empties and not wanted
         for node in sorted(own, key=lambda one: _cores(one.jobs.values())):
             is_light = (
@@ -145,22 +147,23 @@ class PoolDemand:
             is_dispensable = bool(may_empty and is_light) and _fits_elsewhere(node, [one for one in staying if one is not node])
             may_empty &= not is_dispensable  # the same room cannot take the jobs of two machines
             jobs = len(node.jobs) + sum(one.slots for one in node.capacity.foreground.values())
-            uses[node.name] = Use(jobs, _is_idle(node), is_dispensable)
+            uses[node.name] = Use(jobs, _is_idle(node), is_dispensable, not node.state().is_open)
         return Survey(wanted, uses, None if model is None else _shape_of(model))
 
-    def _wanted(self, asked: Question, shape: Shape, now_s: float, *, has_idle: bool) -> int:
+    def _wanted(self, asked: Question, shape: Shape, idle_count: int, now_s: float) -> int:
         empty = _empty_machine(asked, shape)
         before, refused, machines = self._refused.get(asked.pool, {}), {}, 0.0
         for line in self._lines():
             job = line[0]
             if empty.verdict(job.part).refusal is not None:
                 continue
-            since_s = before.get(job.row.job, now_s)
-            is_ignored = REFUSED_S <= now_s - since_s < IGNORED_S
-            if is_ignored or (has_idle and not asked.is_starting and now_s - since_s < IGNORED_S):
-                refused[job.row.job] = since_s
-            if not is_ignored:
-                machines += job.parts.count if job.parts else len(line) * _part_of(empty.booking(job.part), empty.size())
+            waited_s, count = now_s - before.get(job.row.job, now_s), job.parts.count if job.parts else 1
+            if waited_s < IGNORED_S and (waited_s >= REFUSED_S or idle_count >= min(count, asked.machines_max)):
+                refused[job.row.job] = now_s - waited_s
+            elif job.parts:
+                machines += max(0, count - idle_count)
+            else:
+                machines += len(line) * _part_of(empty.booking(job.part), empty.size())
         self._refused[asked.pool] = refused
         return math.ceil(machines - 1e-6)
 
