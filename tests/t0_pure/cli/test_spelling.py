@@ -23,7 +23,7 @@ from xtreemos.aem.shell import catalogue
 from xtreemos.cli import __main__ as command_line
 from xtreemos.cli.common import option_hints
 from xtreemos.cli.fs import backup
-from xtreemos.cli.machine import migration, slurm
+from xtreemos.cli.machine import migration, pool, slurm
 from xtreemos.cli.vo import commands as vo_commands
 from xtreemos.console.pages import run as run_page
 from xtreemos.errors import UsageError
@@ -244,6 +244,7 @@ def test_every_duration_of_typer_takes_every_form(typer_commands, text, seconds)
         "up idle_after": terms._idle_s,
         "join idle": slurm._idle_s,
         **dict.fromkeys(("down within", "pause within", "leave within"), migration.seconds_of),
+        **dict.fromkeys(("set idle", "set start_timeout", "set remove_after"), lambda text: pool._seconds("idle_s", text)),
         "backup time_limit": backup._seconds,
         "add duration": lambda text: since.term_s(text, 0),
         **dict.fromkeys(("token life", "invite life"), lambda text: since.life_s(text, 0)),

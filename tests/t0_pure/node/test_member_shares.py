@@ -130,6 +130,7 @@ def test_periodic_checkpoints():
             waits_for="",
             exit=None,
             is_leaving=False,
+            eviction="",
             added_s=0,
         )
         for key in ("alice1", "alice2", "alice3", "bob1")

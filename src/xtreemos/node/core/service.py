@@ -152,7 +152,6 @@ class CoreService(Component):
 
     async def _serve(self, runtime: VoRuntime) -> None:
         from xtreemos.node.core import guarding, old_logins, sealing, transient_nodes
-        from xtreemos.node.pools.service import Pools
 
         node = self._node
         assert self.grid is not None
@@ -178,8 +177,13 @@ class CoreService(Component):
         node.spawn(_disconnect_revoked(runtime, self.system), f"revoked clients {runtime.vo}")
         node.spawn(sealing.keep_for_ever(runtime), f"stored secrets {runtime.vo}")
         node.spawn(transient_nodes.remove_silent_for_ever(runtime), f"transient nodes {runtime.vo}")
-        pools = self.pools[runtime.vo] = Pools(node, runtime, (await runtime.wait_cda()).desk)
-        node.spawn(pools.run(), f"pools {runtime.vo}")
+        node.spawn(self._run_pools(runtime), f"pools {runtime.vo}")
+
+    async def _run_pools(self, runtime: VoRuntime) -> None:
+        from xtreemos.node.pools.service import Pools
+
+        pools = self.pools[runtime.vo] = Pools(self._node, runtime, (await runtime.wait_cda()).desk)
+        await pools.run()
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:
         """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""

@@ -328,7 +328,7 @@ def test_a_node_with_undelivered_writes_stays_in_the_vo_before_a_purge(paths):
     node, features = MagicMock(paths=paths), MagicMock()
     features.availability.leaving, features.files.part = set(), AsyncMock(return_value="result")
     admin = Admin(node, features, AsyncMock())
-    admin._runtime, admin._drain = lambda _call: MagicMock(secrets=None), AsyncMock()
+    admin._runtime, admin._drain = lambda _call: MagicMock(vo="demo", secrets=None), AsyncMock()
     with pytest.raises(vo_purge.HoldsData, match="stays in VO demo: result"):
         asyncio.run(admin._leave(MagicMock(params={"vo": "demo", "drain": True, "lossless": True})))
     assert not features.availability.leaving
