@@ -14,6 +14,9 @@ from kits.machine_provider import POOL, Provider
 pytestmark = [pytest.mark.soak(case="on-demand"), pytest.mark.timeout(3600)]
 MACHINES = 3
 NOTICE_S = 30
+WINDOW_S = 180
+HALF = len(os.sched_getaffinity(0)) / 2
+"""Two jobs fill a machine of the lab."""
 PROGRAM = """import sys, time
 with open(sys.argv[1], "a", buffering=1) as file:
     for step in range(10 * int(sys.argv[2])):
@@ -35,7 +38,7 @@ def rented():
 
 
 def submit(lab, name, seconds):
-    job = lab.out(f"xos sub -n --cpus 1 --checkpoint-every 5s --retry 20 -- python3 count.py {name} {seconds}").strip()
+    job = lab.out(f"xos sub -n --cpus {HALF} --checkpoint-every 5s --retry 20 -- python3 count.py {name} {seconds}").strip()
     return job, name, "".join(f"{step}\n" for step in range(10 * seconds))
 
 
@@ -64,17 +67,24 @@ def test_every_result_is_exact_and_no_machine_is_left(rented):
 
 
 def test_emptying_saves_machine_hours(rented):
+    """Each machine gets a long job and a short one. The hours are counted for WINDOW_S from the end of the short jobs."""
     lab, provider = rented
-    paid_s = {}
+    paid_s, left = {}, {}
+
+    def submit_until(name):
+        return lab.out(f"xos sub -n --cpus {HALF} -- sh -c 'until [ -e {name} ]; do sleep 1; done'").strip()
+
     for mode in ("--no-emptying", "--emptying"):
         lab.out(f"xos pool set {POOL} {mode}", user=None)
-        before_s, jobs = provider.paid_s, []
-        for count in range(1, MACHINES + 1):  # each machine gets a long job, and a short one that ends when all machines run
-            short = lab.out(f"xos sub -n --cpus 1 -- sh -c 'until [ -e done{mode} ]; do sleep 1; done'").strip()
-            jobs += [submit(lab, f"long{mode}-{count}", 240)]
-            until(lambda count=count: [one["jobs"] for one in provider.listed()["machines"]] == [2] * count, short, 600)
-        lab.out(f"touch done{mode}")
-        check_end(lab, provider, jobs)
-        paid_s[mode] = provider.paid_s - before_s
+        jobs = []
+        for count in range(1, MACHINES + 1):
+            jobs += [submit_until(f"short{mode}"), submit_until(f"long{mode}")]
+            until(lambda count=count: [one["jobs"] for one in provider.listed()["machines"]] == [2] * count, "the jobs run", 600)
+        lab.out(f"touch short{mode}")
+        before_s = provider.paid_s
+        time.sleep(WINDOW_S)  # the measurement
+        paid_s[mode], left[mode] = provider.paid_s - before_s, len(provider.running)
+        lab.out(f"touch long{mode}; for job in {' '.join(jobs)}; do xos wait $job || exit; done")
+        check_end(lab, provider, [])
     print({mode: f"{seconds / 3600:.3f} machine hours" for mode, seconds in paid_s.items()})
-    assert paid_s["--emptying"] < paid_s["--no-emptying"]
+    assert left == {"--no-emptying": 3, "--emptying": 2}, "three jobs need two machines"
