@@ -590,6 +590,9 @@ def leave(
     if purge or discard_data:
         context.guarded(lambda: _purge(vo or context.vo_option() or _only_vo(), purge=purge, drain=how, yes=yes, discard=discard_data))
         return
+    if within is not None and not yes and context.run(_look_at_leaving(vo or context.vo_option()))[1]:  # the deadline leaves no time to ask later
+        context.guarded(lambda: _ask("Leave by the deadline, even if some of them have no other replica by then?"))
+        yes = True
     chosen, at_stake = context.run(_look_at_leaving(vo or context.vo_option(), drain=how))
     if at_stake and not yes:
         context.guarded(lambda: _ask("Leave all the same?"))

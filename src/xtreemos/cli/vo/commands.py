@@ -12,7 +12,7 @@ import typer
 
 from xtreemos.aem.agent.login.default import default_vo, set_default
 from xtreemos.cli.common import context, vo_members
-from xtreemos.cli.common.confirmation import Yes, confirm
+from xtreemos.cli.common.confirmation import Yes, confirm, is_attended
 from xtreemos.cli.vo import (
     applications,
     audit,
@@ -681,6 +681,7 @@ def resource_remove(
     nodes = list(dict.fromkeys(nodes))
     checkpoints = " Checkpoints that were saved there can no longer be restored." if compromised else ""
     names = node_removal.named(nodes)
-    confirm(f"The jobs on {names} will be lost, and files with their only replica there become unreadable.{checkpoints} Remove {names}?", yes=yes)
+    files = context.run(node_removal.files_at_stake(nodes, vo)) if is_attended() and not (yes or compromised) else node_removal.SOME_FILES
+    confirm(f"The jobs on {names} will be lost, and {files} become unreadable.{checkpoints} Remove {names}?", yes=yes)
     given = {name: True for name, value in (("force", force), ("compromised", compromised)) if value}  # earlier core nodes know neither
     context.run(node_removal.remove(nodes, given, vo))

@@ -13,8 +13,9 @@ from xtreemos.cli.common.fs_options import ask
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.namelists import first_names
 
-COUNT_S: Final = 5.0
+COUNT_S: Final = 20.0
 NAMED_MAX: Final = 8
+SOME_FILES: Final = "files with their only replica there"
 
 
 def named(nodes: Sequence[str]) -> str:
@@ -74,14 +75,25 @@ def note_forgotten(node: str, attested: Mapping[str, Any] | None) -> None:
         )
 
 
+async def _only_replicas(nodes: Sequence[str], vo: str | None) -> Any:
+    """Return the answer to `onlyat`; None if there is none."""
+    try:
+        async with asyncio.timeout(COUNT_S):
+            return await ask(vo, "onlyat", node=nodes[0], others=list(nodes[1:]))
+    except (XosError, TimeoutError):
+        return None
+
+
+async def files_at_stake(nodes: Sequence[str], vo: str | None) -> str:
+    """Return the words for the files that would become unreadable, with their number if it is known."""
+    found = await _only_replicas(nodes, vo)
+    return f"the {found['files']:,} {SOME_FILES}" if found and not found["silent"] else SOME_FILES
+
+
 async def note_only_replicas(nodes: Sequence[str], vo: str | None) -> None:
     """Warn of the files that have become unreadable with the removed nodes."""
     listing = f"`xos fs lost {' '.join(nodes)}` lists them"
-    try:
-        async with asyncio.timeout(COUNT_S):
-            found = await ask(vo, "onlyat", node=nodes[0], others=list(nodes[1:]))
-    except (XosError, TimeoutError):
-        found = None
+    found = await _only_replicas(nodes, vo)
     if found and found["files"]:
         least = "at least " if found["silent"] else ""
         text.note(

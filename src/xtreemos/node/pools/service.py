@@ -142,10 +142,12 @@ class Pools:
         releases.require_assured(await self._desk.registry.oldest_release(), releases.Feature.TRANSIENT_NODES, "pools")
         async with self._turn:
             before = self._own_settings().get(name)
+            if before is None and not changes.keys() >= {"start", "stop", "machines_max"}:
+                raise UsageError(f"this node has no pool {name}", "a new pool needs --start, --stop and --machines")
             try:
                 settings = msgspec.convert((msgspec.to_builtins(before) or {}) | changes, PoolSettings)
             except msgspec.ValidationError as error:
-                raise UsageError(f"pool {name}: {error}", "a new pool needs --start, --stop and --machines") from error
+                raise UsageError(f"pool {name}: {error}") from error
             programs.checked(settings.start), programs.checked(settings.stop)
             attested_attributes.checked(attested_attributes.Attested(owner=settings.owner, labels=tuple(settings.labels)))
 

@@ -31,6 +31,9 @@ def test_only_replicas_are_warned_of_and_no_answer_is_not_taken_for_none(monkeyp
     asyncio.run(node_removal.note_only_replicas(["n3"], None))
     out, err = capsys.readouterr()
     assert (out, said in err, bool(err)) == ("", True, bool(said))
+    monkeypatch.setattr(node_removal, "ask", mock.AsyncMock(side_effect=[answer]))
+    is_counted = isinstance(answer, dict) and not answer["silent"]
+    assert asyncio.run(node_removal.files_at_stake(["n3"], None)).startswith(f"the {answer['files']} " if is_counted else "files")
 
 
 @pytest.mark.parametrize(("error", "removed"), [(NoSuchMember("no n3"), ["n2", "n4"]), (Unreachable("no core node"), ["n2"])])

@@ -678,6 +678,16 @@ def test_a_core_node_is_not_taken_out_by_mistake_while_another_one_is_silent(wor
     run(scene())
 
 
+def test_the_only_core_node_is_not_removed_by_mistake(world):
+    async def scene():
+        await world.cda.call("join_node", NOBODY, await world.join_params("n1", core=True))
+        await world.cda.call("join_node", NOBODY, await world.join_params("n2"))
+        with pytest.raises(NotAllowed, match="n1 is the only core node"):
+            await world.cda.call("remove_node", ROOT, {"node": "n1"})
+
+    run(scene())
+
+
 def test_a_core_node_does_not_become_a_plain_one_by_joining_again_with_an_ordinary_token(world):
     async def scene():
         owner = ed25519.Ed25519PrivateKey.generate()

@@ -172,6 +172,8 @@ class Rebalancer:
                 return row | {"stays": "its user has asked for this machine"}
             return row | {"node": (await self._move(running))["node"]}
         except XosError as error:
+            if moved := (running.exit or {}).get("moved"):  # by another request
+                return row | {"node": moved["node"]}
             if self._evicts():
                 await self._tell_stays(running, error)
             return row | {"stays": error.message}

@@ -554,6 +554,8 @@ class Machines:
 
     async def _check_spared(self, name: str) -> None:
         """Who takes the wrong core node out, while another one is dead, would leave the grid with one."""
+        if not any(node.core and node.name != name for node in await self.desk.registry.public_nodes.all()):
+            raise NotAllowed(f"{name} is the only core node, and the VO would stop without it", "see `xos vo dissolve --help`")
         silent = await self.desk.account.silent_beside(name) if self.desk.account else []
         if silent:
             raise NotAllowed(

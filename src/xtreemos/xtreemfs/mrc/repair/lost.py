@@ -71,6 +71,7 @@ class Lost:
                 for count, ino in enumerate(placements.all_files(kv, placement)):
                     if count % STEP == 0:
                         await asyncio.sleep(0)
-                    if (file := placements.find(kv, ino)) is not None and file.inode.size:
+                    file = placements.find(kv, ino)
+                    if file is not None and (file.inode.size or self._core.state.writers_of(ino)):  # a writer reports sizes late
                         found[ino] = file.inode.size
         return found
