@@ -101,7 +101,10 @@ def test_a_foreground_job_whose_checkpoint_was_removed_does_not_begin_anew(monke
 )
 def test_a_foreground_job_keeps_its_checkpoint_until_its_agent_has_a_final_end(record, event, is_removed):
     saver, checkpoints = MagicMock(), AsyncMock()
-    saver.jobs.recorded_end.side_effect = [None, SimpleNamespace(cause=Cause.EXITED)]  # the store has the end only after its delivery
+    saver.jobs.recorded_end.side_effect = [
+        None,
+        SimpleNamespace(cause=Cause.EXITED),
+    ]  # the store has the end only after its delivery
     running = RunningAttempt("jaaaaaaaaaaaa", 1, "alice", "demo", "", "", True, False, False, 0.0, keep_s=10, exit=record)
 
     async def end():
