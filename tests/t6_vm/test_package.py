@@ -391,7 +391,7 @@ def test_a_member_signs_in_at_the_shared_console_and_leaves_no_process(node):
     node.out("xos up --console http://localhost:8080")
     try:
         assert node.out(f"/opt/xtreemos/bin/python - <<'END'{SIGN_IN}END").split() == ["303", "200", "200"]
-        assert "/for=carriers" in node.out("cat /proc/$(pgrep -of '[c]onsole.shared.worker')/cgroup")
+        assert "/for=console-" in node.out("cat /proc/$(pgrep -of '[c]onsole.shared.worker')/cgroup")
         assert not node.out("pgrep -u root -f '[c]onsole.shared' || true")
     finally:
         node.out("xos up --console off")
