@@ -114,7 +114,7 @@ def test_a_job_whose_data_is_lost_with_its_node_is_no_success_and_is_retried(lab
         lab.lab("start", "n2")
     assert b"warning: 10 written bytes" in down.stderr
     assert lab.sh(f"xos wait {plain}").returncode == 75
-    assert "data had reached the file servers (the node's fault)" in lab.out(f"xos stat {plain}")
+    assert "was shut down in a planned departure (the node's fault)" in lab.out(f"xos stat {plain}")
     go_on(lab)
     assert lab.out(f"xos wait {retried} && cat retried") == "first\nlast\n"
 
