@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -161,7 +160,7 @@ class ExitRecord:
 
 def with_checksum(record: dict[str, Any]) -> dict[str, Any]:
     """Return an exit record for the disk. Its checksum is a remainder by a prime, because jobd does not load zlib."""
-    return {**record, "check": int.from_bytes(json.dumps(record).encode()) % 4_294_967_291}
+    return {**record, "check": int.from_bytes(msgspec.json.encode(record)) % 4_294_967_291}
 
 
 def verified(stored: Any) -> dict[str, Any] | None:
