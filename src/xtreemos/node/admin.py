@@ -150,7 +150,7 @@ class Admin(Component):
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         if runtime.vo in self.node.config.transient_in:
-            from xtreemos.node.pools.leaving import leave_when_asked  # other nodes do not need it
+            from xtreemos.node.pools.drain import leave_when_asked  # other nodes do not need it
 
             features, vo = self._features, runtime.vo
             leaving = leave_when_asked(

@@ -34,6 +34,11 @@ ROOT: Final = Caller("local", uid=0)
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 
 
+def attested_of(settings: PoolSettings) -> Attested:
+    """Return the values that a pool's machines get."""
+    return Attested(owner=settings.owner, labels=tuple(settings.labels))
+
+
 class Pool:
     """One pool under fixed settings. For `locks` see `programs.run`."""
 
@@ -52,7 +57,7 @@ class Pool:
         self.name, self.settings, self.record = name, settings, record
         self._desk, self._audit, self._ask, self._spawn, self._locks = desk, audit, survey, spawn, locks
         self._work: dict[str, asyncio.Task[None]] = {}
-        self._attested = Attested(owner=settings.owner, labels=tuple(settings.labels))
+        self._attested = attested_of(settings)
         self._supply = Supply(workers_max=settings.machines_max, submit_s=SUBMIT_S, keys=record.machines)
         self._retirement = Retirement(idle_s=settings.idle_s, machines_max=settings.machines_max)
         self._survey: Survey | None = None
@@ -142,7 +147,7 @@ class Pool:
         free = (name for name in machine_names(self.name, settings.machines_max) if name not in self.record.machines)
         if (name := next((name for name in free if not is_node(name)), None)) is None:
             return Submitted("", trouble="other nodes have the names of the pool's machines")
-        terms = ResourceInviteParams(life_s=int(settings.start_s), attested=self._attested, transient_s=int(settings.silence_s))
+        terms = ResourceInviteParams(life_s=settings.start_s, attested=self._attested, transient_s=settings.silence_s)
         try:
             token = (await Machines(self._desk, None).resource_invite(ROOT, terms))["token"]
             await self._note("pool.start", name)

@@ -21,7 +21,7 @@ from xtreemos.names import check_full_node
 from xtreemos.node.config import POOL_MACHINES_MAX, FollowedSettings, PoolSettings, load_node, save_node
 from xtreemos.node.context import Node
 from xtreemos.node.pools import programs
-from xtreemos.node.pools.driver import Pool
+from xtreemos.node.pools.driver import Pool, attested_of
 from xtreemos.node.pools.record import PoolRecord, pools_in, with_unknown_machines
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.cda.core.context import CdaContext
@@ -149,7 +149,7 @@ class Pools:
             except msgspec.ValidationError as error:
                 raise UsageError(f"pool {name}: {error}") from error
             programs.checked(settings.start), programs.checked(settings.stop)
-            attested_attributes.checked(attested_attributes.Attested(owner=settings.owner, labels=tuple(settings.labels)))
+            attested_attributes.checked(attested_of(settings))
 
             def taken_over(record: PoolRecord | None) -> PoolRecord:
                 record = record or PoolRecord(host="", is_restored=before is not None)
