@@ -582,7 +582,7 @@ class Machine:
 
     def survey_pool(self, asked: pool_demand.Question) -> pool_demand.Survey | None:
         """See `PoolDemand.survey`. None while the nodes have not had the time to report."""
-        if self.directory.silent_among((), self._now_s) is None:
+        if self.directory.awaits_reports(self._now_s):
             return None
         return self._scheduler.pools.survey(asked, self._live_nodes(), self._now_s)
 

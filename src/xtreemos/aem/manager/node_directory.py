@@ -119,16 +119,20 @@ class Directory:
         return bool(self._without_facts(self._unheard)) or (self._has_stalled and len(self._table.live) < len(self._members))
 
     def _up(self, only: Collection[str] | None, now_s: float) -> list[str]:
-        names = [name for name in (self._members if only is None else only) if name in self._members]
-        silent = self.silent_among(names, now_s) or ()
-        return [name for name in names if name not in silent]
+        names = self._members if only is None else (name for name in only if name in self._members)
+        return list(names) if self.awaits_reports(now_s) else [name for name in names if not self._is_down(name, now_s)]
+
+    def awaits_reports(self, now_s: float) -> bool:
+        """Tell whether the nodes have not had the time to report since a takeover or stall."""
+        return now_s - self._began_s < DOWN_S
+
+    def _is_down(self, name: str, now_s: float) -> bool:
+        node = self._table.nodes.get(name)
+        return node is None or now_s - node.last_s >= DOWN_S
 
     def silent_among(self, names: Iterable[str], now_s: float) -> set[str] | None:
-        """Return those of these nodes that are down; None while nodes have not had the time to report since a takeover or stall."""
-        if now_s - self._began_s < DOWN_S:
-            return None
-        nodes = self._table.nodes
-        return {name for name in names if name not in nodes or now_s - nodes[name].last_s >= DOWN_S}
+        """Return those of these nodes that are down; None while the directory `awaits_reports`."""
+        return None if self.awaits_reports(now_s) else {name for name in names if self._is_down(name, now_s)}
 
     def _possible(self, asked: query.Query, need: Need) -> Iterable[str]:
         if need.visitor:
