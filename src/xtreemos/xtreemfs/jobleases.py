@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 
@@ -35,7 +35,7 @@ def write(folder: Path, leases: Mapping[str, JobLease]) -> None:
     """Replace the file, without a sync. Raises OSError."""
     new = folder / f"{NAME}.new"
     data = msgspec.msgpack.encode(leases)
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:  # without O_TRUNC, which would free the reserve
+    with _opened(new) as file:
         file.write(data)
         file.truncate()
     new.replace(folder / NAME)
@@ -44,6 +44,9 @@ def write(folder: Path, leases: Mapping[str, JobLease]) -> None:
 
 def reserve(folder: Path, used_bytes: int = 0) -> None:
     """Set space aside for the next `write`, if there is any. Without renewals, a full /run would stop the file calls of jobs."""
-    new = folder / f"{NAME}.new"
-    with contextlib.suppress(OSError), open(os.open(new, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:  # `write` reports errors
+    with contextlib.suppress(OSError), _opened(folder / f"{NAME}.new") as file:  # `write` reports errors
         file.write(bytes(used_bytes + RESERVE_BYTES))
+
+
+def _opened(path: Path) -> BinaryIO:
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb")  # without O_TRUNC, which would free the reserve
