@@ -213,7 +213,10 @@ class Departure:
     def _end(self, running: RunningAttempt) -> None:
         self._note_retries(running)
         term_s = min(self._times.kill_s - self._times.end_s, self._left_s(self._times.kill_s))
-        self._lasting.start(eviction.end(self._jobs, running, self._why, term_s=term_s), f"end {running.key}")
+        why = self._why
+        if running.keep_s is None and (checkpoint := self._saved.get(running.key)):  # the node's notices are soon out of reach
+            why = f"it was saved for `xos restart {checkpoint}` before {why}"
+        self._lasting.start(eviction.end(self._jobs, running, why, term_s=term_s), f"end {running.key}")
 
     def _note_retries(self, running: RunningAttempt) -> None:
         """The store forgets a job's description at its end."""
@@ -225,7 +228,7 @@ class Departure:
         record, key = running.verdict or {}, running.key
         if running.has_moved:
             fate = "moved"
-        elif record.get("reason") != self._why and (running.verdict is not None or key not in self._jobs.live):
+        elif not str(record.get("reason")).endswith(self._why) and (running.verdict is not None or key not in self._jobs.live):
             fate = "finished"  # or its start was refused
         else:
             fate = "requeued" if key in self._repeatable else "ended"

@@ -100,6 +100,7 @@ def test_a_pause_outlasts_a_killed_xosd_and_saves_a_job_without_retries_for_its_
         said = grid.out(script, user=None, node="n2")
         assert grid.row(jobs["plain"])["outcome"] == "lost"
     checkpoint = said.partition("xos restart ")[2].partition("`")[0]
+    assert f"it was saved for `xos restart {checkpoint}`" in grid.sh(f"xos wait {jobs['plain']}").stderr.decode()
     grid.out(f"cd {folder}; touch go; xos wait $(xos restart {checkpoint})")
     assert counted(grid, folder, "plain")
 
