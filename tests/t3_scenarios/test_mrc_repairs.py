@@ -15,6 +15,7 @@ from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
 from xtreemos.xtreemfs import health
+from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.methods import core
@@ -216,6 +217,15 @@ def test_a_replica_on_a_removed_or_named_server_does_not_keep_a_file_from_being_
             (tmp_path / "dir" / "osd.n2.json").unlink()
             world.server._directory.look()
             assert [await lost("n1"), await lost("n2"), await lost("n9")] == [1, 0, 0]
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_a_file_whose_writer_has_not_reported_its_size_would_be_lost_too(tmp_path):
+    async def use(osds):
+        async with World(osds).running() as world:
+            (osd,) = world.at((await world.client.create(make_ino(world.volume.id, 1), "fresh")).entry.attr.ino)
+            assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, osd), Only) == Only(1, 0)
 
     with_osds(tmp_path, use, "n1", "n2")
 
