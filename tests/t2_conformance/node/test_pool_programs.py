@@ -3,9 +3,11 @@
 import asyncio
 import fcntl
 import os
+import subprocess
 
 import pytest
 
+from kits.grid import until
 from xtreemos.errors import UsageError
 from xtreemos.node.pools import programs
 
@@ -37,6 +39,14 @@ def test_a_program_gets_the_name_as_its_argument_and_the_token_as_its_input(prog
 def test_a_failure_is_described_without_the_token(program, tmp_path, script, limit_s, said):
     with pytest.raises(programs.ProgramFailed, match=said):
         asyncio.run(programs.run(program(script), "p-1", tmp_path / "locks", limit_s=limit_s, token="xos1.secret"))
+
+
+def test_no_process_of_a_program_outlives_its_time_limit(program, tmp_path):
+    script = f"trap '' TERM; flock {tmp_path}/held sleep 100"
+    with pytest.raises(programs.ProgramFailed, match="did not end within"):
+        asyncio.run(programs.run(program(script), "p-1", tmp_path / "locks", limit_s=2))
+    assert (tmp_path / "held").exists()
+    until(lambda: subprocess.run(["flock", "-n", tmp_path / "held", "true"], check=False).returncode == 0, "its child is dead", 10)
 
 
 @pytest.mark.parametrize("changed", ["start", "."])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -13,10 +14,8 @@ from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.tools import SYSTEM_PATH, why_unusable
 
-KILL_S: Final = 10
 TAIL_BYTES: Final = 4096
 LINE_CHARS_MAX: Final = 200
-_TIMED_OUT: Final = 124
 
 
 class ProgramFailed(XosError):
@@ -36,12 +35,14 @@ def checked(program: str) -> str:
 async def run(program: str, machine: str, locks: Path, *, limit_s: float, token: str = "") -> None:
     """Run `program MACHINE` with the token on its standard input. The time limit also holds if this daemon dies.
 
+    At the limit, the program's process group gets SIGKILL: a program that outlived SIGTERM could create its machine after the stop.
+
     The programs for one machine take turns by a file in the folder `locks`, also with those that an earlier daemon has left.
 
     Raises:
         ProgramFailed: with the program's last line, which lacks the token.
     """
-    words = ["timeout", f"--kill-after={KILL_S}", f"{limit_s:g}", "flock", "--close", str(locks / machine)]
+    words = ["timeout", "--signal=KILL", f"{limit_s:g}", "flock", "--close", str(locks / machine)]
     try:
         locks.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryFile() as output:  # a process that the program leaves behind would keep a pipe open
@@ -54,7 +55,7 @@ async def run(program: str, machine: str, locks: Path, *, limit_s: float, token:
             said = output.read().decode(errors="replace")
     except (OSError, UsageError) as error:
         raise ProgramFailed(f"{program} cannot run: {error}") from error
-    if process.returncode == _TIMED_OUT:
+    if process.returncode == -signal.SIGKILL:  # `timeout` is in the group that it kills
         raise ProgramFailed(f"{program} did not end within {span(limit_s)}")
     if process.returncode:
         last = (said.replace(token, "TOKEN") if token else said).strip().rpartition("\n")[2]
