@@ -528,6 +528,11 @@ def test_poweroff_under_a_checkpointed_job_loses_none_of_its_work(node):
     node.wait(f"{RUN} -- grep -qx 3 steps")
     word, done = node.out(f"xos logs --stdout {job}").split()[1], len(node.out(f"{RUN} -- cat steps").split())
     assert job not in node.out("xos checkpoint")
+    script = 'test -e boots && exit; trap "xos ps && touch answered; exit" USR1; xos ps; echo ready; while sleep 0.5; do :; done'
+    caller = begin(node, script, options="--retry 1 --signal USR1")
+    scope = node.out("systemctl list-units --plain -t scope | awk '/agent of the jobs of carol/ {print $1}'")
+    assert "xtreemos.service" in node.out(f"systemctl show -P Before {scope}"), "an agent must outlast the departure"
+    node.out(f"systemctl stop {scope}")  # so the handler needs a new agent during the shutdown
 
     node.power_off()
     node.boot()
@@ -539,6 +544,7 @@ def test_poweroff_under_a_checkpointed_job_loses_none_of_its_work(node):
     assert node.out(f"xos logs --stdout {job}").split() == ["ready", word, word, steps[-1]]
     assert steps == [str(number + 1) for number in range(max(len(steps), done))]
     assert (row(node, job).get("losses", 0), row(node, job)["restarts"]) == (0, 1)
+    node.out(f"xos wait {caller} && {RUN} -- test -e answered")
 
 
 def test_systemctl_stop_leaves_no_process_of_the_node(node):

@@ -17,7 +17,7 @@ KILLED_FIRST = ("choom", "--adjust", str(OOM_SCORE), "--")
 """Goes before a command that the kernel is to kill before the daemons when memory runs out."""
 
 
-def member_scope(description: str) -> list[str]:
+def member_scope(description: str, *properties: str) -> list[str]:
     """Return the arguments that root puts before a member's command; the command keeps the process id.
 
     When memory runs out, the kernel kills such a process before the daemons, as it does with jobs. Under systemd the command also gets
@@ -25,4 +25,14 @@ def member_scope(description: str) -> list[str]:
     """
     if not unit.is_booted():
         return [*KILLED_FIRST]
-    return [*unit.NEW_SCOPE, f"--slice={SLICE}", f"--description=XtreemOS: {description}", "--", *KILLED_FIRST]
+    return [*unit.NEW_SCOPE, *properties, f"--slice={SLICE}", f"--description=XtreemOS: {description}", "--", *KILLED_FIRST]
+
+
+def job_agent_scope(description: str) -> list[str]:
+    """As `member_scope`, for the agent of a member's jobs. Those need it until they have departed, so it ends after the node's unit.
+
+    While that unit stops, systemd refuses or delays such a scope. The agent then stays in the group of the daemons. Blocks.
+    """
+    if unit.is_booted() and unit.is_stopping():
+        return [*KILLED_FIRST]
+    return member_scope(description, f"--property=Before={unit.UNIT}")

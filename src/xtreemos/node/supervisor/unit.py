@@ -45,6 +45,11 @@ def is_booted() -> bool:
     return Path("/run/systemd/system").is_dir()
 
 
+def is_stopping() -> bool:
+    """Tell whether systemd is stopping the node's unit, as at poweroff. Blocks."""
+    return subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, check=False).stdout.strip() == b"deactivating"
+
+
 def place_here(paths: NodePaths) -> Place:
     """Tell it for this process."""
     return place(

@@ -22,7 +22,7 @@ from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 from xtreemos.node.renewing import end_process
-from xtreemos.node.ssh.scope import member_scope
+from xtreemos.node.ssh.scope import job_agent_scope
 
 MODULE = "xtreemos.aem.agent.jobsagent"
 END_S = 5.0
@@ -99,7 +99,7 @@ class Agents:
             bind_path(listener, path)
             listener.listen()
             agent = [sys.executable, "-s", "-m", MODULE, str(self._paths.dir), account.vo, self._node]
-            scope, become = member_scope(f"agent of the jobs of {account.unix_name}"), as_user(account.uid)
+            scope, become = job_agent_scope(f"agent of the jobs of {account.unix_name}"), as_user(account.uid)
             folders = [str(modules())]
             if account.uid == os.geteuid():  # a node without root
                 scope, become = [], ["/usr/bin/setpriv", "--ambient-caps=-all", "--"]
