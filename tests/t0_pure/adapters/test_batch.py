@@ -204,6 +204,7 @@ def test_the_calls_of_clients_are_understood():
         ("-p gpu", "ignored: --partition=gpu"),
         ("--gres gpu:a100:1", "GPU type a100"),
         ("--gres gpu:a100:1,gpu:v100:1", "GPU types a100, v100"),
+        ("--signal USR1", "no time limit"),
         ("--cpus-per-gpu 2", "ignored: --cpus-per-gpu"),
         ("-a 1-2 -o out-%A", "overwrite each other"),
         ("-o out-%z", "%z in out-%z is no placeholder"),

@@ -9,11 +9,10 @@ import pytest
 
 from xtreemos.adapters.batch import commands, gridengine, gridlines, pbs, slurm
 from xtreemos.adapters.batch.options import Chosen
-from xtreemos.adapters.batch.words import Grid
 from xtreemos.aem import checkpoint_rules, options
 from xtreemos.aem.agent.commands import scripts
 from xtreemos.aem.agent.runs.parts import rollback_baseline
-from xtreemos.aem.definition import prologue, table
+from xtreemos.aem.definition import table
 from xtreemos.aem.definition.amendment import Limits, amended, restated
 from xtreemos.aem.definition.compiler import compiled, recompiled
 from xtreemos.aem.definition.defaults import is_batch, nodes_for_checkpoints, with_checkpoints, with_defaults
@@ -21,7 +20,6 @@ from xtreemos.aem.definition.legacy import definition_of, judged_program
 from xtreemos.aem.definition.outputs import error_files_of
 from xtreemos.aem.jobspec import RETRY_MAX, Input
 from xtreemos.errors import NoMail, UsageError
-from xtreemos.foundation.signals import URG
 from xtreemos.helptext.notes import notes_of
 from xtreemos.jobs.client import submission_of
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Job, State
@@ -241,6 +239,8 @@ def test_only_a_requeue_makes_checkpoints_stale(run_from, attempt, stale_before)
     ("system", "before", "fields", "after"),
     [
         (slurm.sbatch, "-t 0:30 --signal=B:USR2@15", {"wall_s": 3600}, "-t 60 --signal=B:USR2@15"),
+        (slurm.sbatch, "-t 0:30 --signal=USR1@60", {"wall_s": 3600}, "-t 60 --signal=USR1@60"),
+        (slurm.sbatch, "--signal=USR1@60", {"wall_s": 3600}, "-t 60 --signal=USR1@60"),
         (slurm.sbatch, "-t 60 --signal=USR1@600", {"wall_s": 60}, "-t 1 --signal=USR1@600"),
         (slurm.sbatch, "", {"memory_bytes": 1 << 30}, "--mem=1G"),
         (slurm.sbatch, "-n2 -c1 --mem-per-cpu=100", {"cpus": 4, "memory_bytes": 800 << 20}, "-n2 -c2 --mem-per-cpu=200"),
@@ -257,27 +257,10 @@ def test_a_job_with_new_limits_is_told_the_same_as_one_submitted_with_them(syste
     assert old.drives_parts or told(amended(old, Limits(**fields))) == wanted
 
 
-@pytest.mark.parametrize(("option", "warning"), [("B:USR2@15", (12, 15, False)), ("USR1", (URG, 60, True))])
-def test_the_signal_of_sbatch_is_the_warning_signal_of_the_job_or_its_parts(option, warning):
-    assert spec(f"--signal={option}").warning == warning
-    driver = spec(f"-N2 --signal={option}")
-    assert (driver.warning, definition_of(driver).warning, judged_program(driver)) == (None, warning, "/bin/bash")
-
-
-def test_with_nodes_of_earlier_releases_a_timer_in_the_script_sends_the_signal():
-    words = ["-t1", "--signal=B:USR1@15", "--wrap", "true"]
-    wanted = slurm.sbatch(words, None, "/", {}, Grid(has_warnings=lambda: False)).wanted
-    assert (prologue.signal_lines(60, 10, 15, to_script=True) in wanted.setup, "signal" in wanted.options) == (True, False)
-
-
-def test_the_timer_in_a_script_of_release_0_5_moves_with_the_limit():
-    def with_timer(wall_s):
-        job = spec(f"-t {wall_s // 60}")
-        lines = prologue.RESTART_COUNT + prologue.signal_lines(wall_s, 10, 15, to_script=True)
-        data = job.input.data.replace(prologue.RESTART_COUNT.encode(), lines.encode())
-        return msgspec.structs.replace(job, input=msgspec.structs.replace(job.input, data=data))
-
-    assert told(amended(with_timer(60), Limits(wall_s=3600))) == told(with_timer(3600))
+def test_only_the_grids_own_line_warns_a_batch_script_of_a_departure():
+    """The handler of `sbatch --signal` may submit a successor, which would run beside the restarted job."""
+    assert spec("-t1 --signal=B:USR1@15").warning is None
+    assert spec("-t1", "#XOS --signal USR1@15").warning == (10, 15, False)
 
 
 def test_a_job_is_told_its_default_limits():

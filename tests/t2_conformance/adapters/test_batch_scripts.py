@@ -87,22 +87,25 @@ def test_the_signal_before_the_time_limit_is_postponed_by_the_pauses_of_the_job(
 
 
 @pytest.mark.parametrize(
-    ("start", "count"),
+    ("option", "start", "count"),
     [
-        ("srun -n2 sh waits", 2),
-        ("srun -n1 sh -c 'trap : USR1; sh waits; true'", 1),
-        ("srun -n2 sh -c 'trap : USR1; sh waits; true'", 2),
+        ("B:USR1@50", ". ./waits", 1),
+        ("USR1@50", "srun -n2 sh waits", 2),
+        ("USR1@50", "srun -n1 sh -c 'trap : USR1; sh waits; true'", 1),
+        ("USR1@50", "srun -n2 sh -c 'trap : USR1; sh waits; true'", 2),
     ],
 )
-def test_the_warning_of_the_node_reaches_the_steps_as_the_signal_of_sbatch(run, tmp_path, start, count):
-    """The relay's `tail` is replaced by one that plays the node when the programs are ready."""
-    ready = f"until [ -e ready{count - 1} -a -e ready0 ]; do sleep 0.02; done"
-    (tmp_path / "tail").write_text(f'#!/bin/sh\n{ready}; kill -URG $PPID; exec /usr/bin/tail "$@"\n')
-    (tmp_path / "tail").chmod(0o755)
+def test_a_signal_reaches_the_script_or_its_steps_before_the_time_limit(run, tmp_path, option, start, count):
+    """The timer's `timeout` is replaced by one that ends when the programs are ready."""
+    (tmp_path / "timeout").write_text(
+        f"#!/bin/sh\necho $1 > slept; until [ -e ready{count - 1} -a -e ready0 ]; do sleep 0.02; done; exit 124\n"
+    )
+    (tmp_path / "timeout").chmod(0o755)
     (tmp_path / "waits").write_text(
         "trap '' USR1; sleep 20 & trap 'echo saved; kill $!; exit 0' USR1; : > ready$SLURM_PROCID; wait"
     )
-    assert run(f"#!/bin/sh\n{start}", "--signal=USR1@50") == (0, ["saved"] * count)
+    assert run(f"#!/bin/sh\n{start}", "-t1", f"--signal={option}") == (0, ["saved"] * count)
+    assert (tmp_path / "slept").read_text() == "10\n"
 
 
 @pytest.mark.parametrize(("options", "receipt"), [([], "Submitted batch job 7"), (["-Q", "--parsable"], "7"), (["--quiet"], "")])

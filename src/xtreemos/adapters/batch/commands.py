@@ -40,7 +40,7 @@ from xtreemos.adapters.batch.words import PARTITION, Grid, Order, both
 from xtreemos.aem.definition.labels import BATCH_SYSTEMS
 from xtreemos.aem.redirect import NOTE
 from xtreemos.errors import Unreachable, UsageError, XosError
-from xtreemos.foundation import documents, releases, signals, stdout
+from xtreemos.foundation import documents, signals, stdout
 from xtreemos.foundation.terminal_text import safe_line, safe_text
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Ahead, Cap, Job, State
@@ -105,14 +105,7 @@ class Call:
     def __init__(self, name: str, words: Sequence[str], vo: str | None) -> None:
         self.name, self.words, self.jobs = name, words, Jobs(vo)
         self.grid = Grid(
-            self.nodes,
-            self.mine,
-            time.time(),
-            socket.gethostname(),
-            self.all_nodes,
-            self.half_life_s,
-            self.why_hidden,
-            self.has_warnings,
+            self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes, self.half_life_s, self.why_hidden
         )
         self.outage: XosError | None = None
         """Why `known` has only the running jobs that nodes report."""
@@ -159,11 +152,6 @@ class Call:
             return [row for row in self.jobs.ask("nodes", "--all") if row.get("personal_grid") != "core"]
         except UsageError:  # the agent of this login is of an earlier release
             return self.nodes()
-
-    def has_warnings(self) -> bool:
-        """See `Grid.has_warnings`."""
-        known = [releases.parse(self.jobs.ask("whoami").get("release")), *map(releases.of_node, self.nodes())]
-        return all(releases.can(release, releases.Feature.DEPARTURES) for release in known)
 
     def ahead(self, job: str) -> Ahead | None:
         """Return what is before a waiting job, if that is known and can be shown."""

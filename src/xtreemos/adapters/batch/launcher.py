@@ -1,7 +1,7 @@
 """Runs the tasks of one step of `srun` inside a job: processes, files, signals and time limits. `steps.py` has the decisions.
 
 Every task is a child process: the program itself, or the remote shell to another part of a parallel job. This process opens the
-files of all tasks. Steps find each other in the job's folder, where `steps/PID` lists the CPUs of each living step; the relay of
+files of all tasks. Steps find each other in the job's folder, where `steps/PID` lists the CPUs of each living step; the timer of
 `sbatch --signal` reads the same names.
 """
 

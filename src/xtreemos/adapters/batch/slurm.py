@@ -179,19 +179,18 @@ def _allocation(chosen: Chosen, name: str, folder: str, caller: Mapping[str, str
     told |= {"SLURM_JOB_RESERVATION": held} if (held := need.fields["reservation"]) else {}
     hosts = prologue.host_file(need.tasks) if len(need.tasks) > 1 else ""
     more = {"tasks": sum(need.tasks), "gpus": need.variables.get("SLURM_GPUS_ON_NODE"), "reservation": held}
-    job = Wanted(
+    return Wanted(
         [],
         name=name,
         kind="srun",
         env={**words.taken(export.named, caller), **told},
         inherit=export.inherits,
         cwd=chosen.get("--chdir") or None,
-        setup=prologue.environment("slurm", len(need.tasks)) + hosts,
+        setup=prologue.environment("slurm", len(need.tasks)) + hosts + _signal(chosen, need.fields["wall_s"]),
         notes=words.recorded(chosen, words.limits(need.fields, sum(need.cpus)) | more | labels),
         image=chosen.get("--container-image").replace("#", "/") or None,  # pyxis writes REGISTRY#IMAGE
         **need.fields,
     )
-    return _with_signal(job, chosen, grid)
 
 
 def _finished(wanted: Wanted, caller: Mapping[str, str]) -> Wanted:
@@ -201,20 +200,18 @@ def _finished(wanted: Wanted, caller: Mapping[str, str]) -> Wanted:
     return replace(wanted, setup=f"unset {' '.join(stale)}\n{wanted.setup}") if stale else wanted
 
 
-def _with_signal(job: Wanted, chosen: Chosen, grid: Grid) -> Wanted:
-    """Return a job with the grid's warning signal for `--signal=[B:]SIGNAL[@SECONDS]`."""
+def _signal(chosen: Chosen, wall_s: float | None) -> str:
+    """Return the shell text for `--signal=[B:]SIGNAL[@SECONDS]`."""
     if not (text := chosen.get("--signal")):
-        return job
+        return ""
     flags, _, rest = text.rpartition(":")
     name, at, seconds = rest.partition("@")
     if flags.upper().strip("BR"):
         raise UsageError(f"--signal={text[:40]} is not valid", "write for example --signal=B:USR1@60")
     signal, before_s = slurm_options.signal_number(name), number(seconds, "--signal", most=65535) if at else SIGNAL_BEFORE_S
-    if not grid.has_warnings():  # as release 0.5 does it
-        return replace(job, setup=job.setup + prologue.signal_lines(job.wall_s, signal, before_s, to_script="B" in flags.upper()))
-    if "B" in flags.upper():
-        return replace(job, options={**job.options, "signal": f"{signal}@{before_s}s"})
-    return replace(job, options={**job.options, "signal": f"all:URG@{before_s}s"}, setup=job.setup + prologue.relay(signal))
+    if wall_s is None:
+        chosen.ignore("--signal", "the job has no time limit, unless it gets a default or a later one")
+    return prologue.signal_lines(wall_s, signal, before_s, to_script="B" in flags.upper())
 
 
 def _variables(need: Resources, name: str, folder: str, grid: Grid) -> dict[str, str | Word]:

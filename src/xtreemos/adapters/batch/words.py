@@ -40,8 +40,6 @@ class Grid:
     """Of past use; None if the caller cannot read it."""
     hidden: Callable[[], str] = str
     """Why `jobs` lacks some live jobs of the user; "" if it lacks none."""
-    has_warnings: Callable[[], bool] = lambda: True
-    """Whether the login's agent and all nodes know `xos sub --signal`."""
 
 
 NO_GRID: Final = Grid()

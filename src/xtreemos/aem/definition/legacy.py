@@ -325,7 +325,6 @@ def _prologues() -> str:
     examples += [
         prologue.RELEASED_TIMER,
         prologue.limit_lines(None),
-        prologue.relay(1),
         prologue.timer(1, 1, to_script=False),
         prologue.timer(1, 1, to_script=True),
     ]

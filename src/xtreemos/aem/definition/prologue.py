@@ -59,18 +59,7 @@ RELEASED_TIMER: Final = _TIMER.format(
 )
 """An example of the timer for steps in release 0.4, which signalled only their tasks."""
 SIGNAL_VARIABLE: Final = "XOS_BATCH_SIGNAL"
-"""`[B:]NUMBER@SECONDS` in scripts of release 0.5, from which `amendment.restated` makes the timer for another time limit."""
-_RELAY: Final = """\
-( (
-  exec </dev/null >/dev/null 2>&1
-  trap '' HUP INT USR1 USR2
-  _relay() {{ {send}; }}
-  trap _relay URG
-  tail --pid=$$ -s 0.2 -f /dev/null &
-  while wait $!; [ $? -gt 128 ] && kill -0 $!; do :; done
-) & )
-"""
-"""Nodes do not know the steps of a script. So the job asks for SIGURG to all its processes, which all but this one ignore."""
+"""`[B:]NUMBER@SECONDS`, from which `amendment.restated` makes the timer for another time limit."""
 OWN_TMP: Final = f"""\
 _tmp=$(command -p mktemp -d "/tmp/{TMP_PREFIX}$XOS_JOB.XXXXXX") || exit
 export TMPDIR="${{TMPDIR:-$_tmp}}"
@@ -132,23 +121,14 @@ def host_file(ranks: Sequence[int]) -> str:
     return f'{{ {lines}}} >"$_dir/nodes"\n{shown}'
 
 
-def _to_steps(number: int) -> str:
-    return f"{STEP_PIDS}; {_TO_STEPS.format(number=number)}"
-
-
-def relay(number: int) -> str:
-    """Return the text that passes the job's warning on to its running steps, as this signal."""
-    return _RELAY.format(send=_to_steps(number))
-
-
 def timer(after_s: float, number: int, *, to_script: bool) -> str:
-    """Return the text by which releases up to 0.5 send a signal after so long: to the script itself, or else to its running steps."""
-    send = f"kill -{number} $$" if to_script else _to_steps(number)
+    """Return the text that sends a signal after so long: to the script itself, or else to its running steps."""
+    send = f"kill -{number} $$" if to_script else f"{STEP_PIDS}; {_TO_STEPS.format(number=number)}"
     return _TIMER.format(after_s=f"{max(after_s, 1):.0f}", paused=_PAUSED, now=_NOW, send=send)
 
 
 def signal_lines(wall_s: float | None, number: int, before_s: int, *, to_script: bool) -> str:
-    """Return the text of release 0.5 for a signal so long before the time limit. Without a limit, it only records the request."""
+    """Return the text for a signal so long before the time limit. Without a limit, it only records the request."""
     request = f"export {SIGNAL_VARIABLE}={'B:' * to_script}{number}@{before_s}\n"
     if wall_s is None:
         return request
