@@ -362,7 +362,7 @@ def _mend(kv: Kv, findings: list[Finding], report: Report) -> list[Finding]:
     state = State(kv, schema.unpack64(kv.get(schema.SEQ) or bytes(8)))
     for finding in findings:
         if finding.problem is not None:
-            finding.problem.repair(state)
+            picture.sparing_snapshots(finding.problem.repair)(state)
             report.mended += 1
     if report.mended:
         rules.doubt_sessions(kv)

@@ -13,7 +13,7 @@ from xtreemos.xtreemfs.model import Layout, Replica, VolumePolicy, VolumeRecord,
 from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
 from xtreemos.xtreemfs.mrc.fsck.objects import Columns
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import past, schema
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
 MIB = 1 << 20
@@ -52,10 +52,7 @@ def look(world, rows, silent=(), volumes=None, damaged=(), since=None):
 
 
 def mend(world, findings):
-    for finding in findings:
-        if finding.problem is not None:
-            finding.problem.repair(world.state)
-    rules.repair(world.kv, lambda _text: None)
+    check._mend(world.kv, findings, check.Report(Progress(disable=True)))
 
 
 def test_what_fits_is_sound(world):
@@ -134,6 +131,29 @@ def test_columns_of_no_file_become_one_in_lost_and_found(world):
     assert world.names(world.get("lost+found").ino) == [f"#{stray:x}"]
     assert (look(world, rows), rules.check(world.kv)) == ([], [])
     assert world.make("next").ino > stray, "its number is not given again"
+
+
+@pytest.mark.parametrize("kind", ["stray", "nameless", "shorter"])
+def test_a_repair_of_the_present_changes_no_snapshot(world, kind):
+    def in_snapshot():
+        kv = past.Past(world.kv, 1, past.of_volume(world.kv, 1)[0].number)
+        return [
+            kv.scan(*schema.prefix_range(table + schema.pack32(1)[1:]), 99) for table in (schema.INODE, schema.NAME, schema.COOKIE)
+        ]
+
+    world.run(do.MakeSnapshot(1, 78, "kept", 10**9, nightly=False))
+    before, rows = in_snapshot(), whole(world)
+    assert all(before)
+    if kind == "stray":
+        rows["n1"] += [there(make_ino(1, 77), 0, 5)]
+    elif kind == "nameless":
+        world.state.put_inode(msgspec.structs.replace(world.ino(ino_of(world)), ino=world.state.new_ino(1), size=0, blocks=0))
+        rules.repair(world.kv, lambda _text: None)
+    else:
+        rows["n2"] = [there(ino_of(world), 1, MIB)]
+    mend(world, look(world, rows))
+    assert world.ino(ino_of(world)).size == OBJECT + MIB if kind == "shorter" else world.get("lost+found")
+    assert in_snapshot() == before
 
 
 def test_lost_found_takes_the_number_of_none_of_many_files_that_it_is_made_for(world):

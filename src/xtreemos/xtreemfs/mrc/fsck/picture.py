@@ -13,11 +13,23 @@ from typing import NamedTuple
 import msgspec
 
 from xtreemos.xtreemfs.mrc.machine import past, schema
-from xtreemos.xtreemfs.mrc.machine.kv import Kv
+from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay
 from xtreemos.xtreemfs.mrc.machine.model import Cold, Inode, Name, Volume
 from xtreemos.xtreemfs.mrc.machine.state import State
 
 Repair = Callable[[State], None]
+
+
+def sparing_snapshots(repair: Repair) -> Repair:
+    """Make a repair change only the present, as a command does. A plain repair also changes the snapshots that share its rows."""
+
+    def run(state: State) -> None:
+        overlay = Overlay(state.kv)
+        repair(State(overlay, state.seq))
+        past.keep(state.kv, overlay.changed())
+        overlay.flush()
+
+    return run
 
 
 class Problem(NamedTuple):

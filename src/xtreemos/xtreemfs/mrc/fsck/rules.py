@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.xtreemfs.model import FIRST_COOKIE, NUMBER_BITS, SnapshotPlace, VolumeRecord, make_ino
-from xtreemos.xtreemfs.mrc.fsck.picture import Picture, Problem, Repair, delete, look, put, rows, save
+from xtreemos.xtreemfs.mrc.fsck.picture import Picture, Problem, Repair, delete, look, put, rows, save, sparing_snapshots
 from xtreemos.xtreemfs.mrc.fsck.repair import (
     find_counts,
     find_inodes,
@@ -215,7 +215,7 @@ def _links(seen: Picture, _state: State, going: set[int]) -> Iterator[Problem]:
             continue
         count = len(seen.held_by.get(ino, []))
         if not count and ino not in seen.orphans:
-            yield Problem(f"inode {ino:x} has no name: it goes to {LOST_FOUND.decode()}", find_home(ino))
+            yield Problem(f"inode {ino:x} has no name: it goes to {LOST_FOUND.decode()}", sparing_snapshots(find_home(ino)))
         elif not inode.is_dir and inode.nlink != count:
             right = msgspec.structs.replace(inode, nlink=count)
             yield Problem(f"inode {ino:x} has {count} names and says {inode.nlink}", save(right))
