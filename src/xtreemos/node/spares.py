@@ -56,7 +56,7 @@ class Kind(NamedTuple):
     is_edited: bool = False
     """A person may edit the file, so a mistake in it is theirs to correct."""
     is_key: bool = False
-    """No new version differs from the last one in a single bit."""
+    """No new version differs from the last one in a single bit, or is written by changing one byte in place."""
     is_permission: bool = False
     """The file says who may do what. Once it has been written, its spare may grant more, and never replaces it."""
 
@@ -133,7 +133,8 @@ def judge(kind: Kind, held: Version | None, spare: Version, moment: Moment, *, i
     is_unwritten = (held.inode, held.mtime_ns) == (spare.inode, spare.mtime_ns)
     if kind.is_permission:
         return "had changed on the disk" if is_unwritten else None
-    is_flipped = kind.is_key and (int.from_bytes(held.data) ^ int.from_bytes(spare.data)).bit_count() == 1
+    changes = [new ^ old for new, old in zip(held.data, spare.data, strict=False) if new != old]
+    is_flipped = kind.is_key and len(changes) == 1 and (changes[0].bit_count() == 1 or held.inode == spare.inode)
     if len(held.data) == len(spare.data) and (is_unwritten or is_flipped):
         return "had changed on the disk"
     rest = held.data.rstrip(b"\0")  # a file system may leave zeros in place of lost blocks

@@ -340,3 +340,9 @@ def test_keys_that_another_program_has_partly_overwritten_are_restored_although_
         file.write(b"\xc1" * 16)
     os.utime(path, (1, 1))
     assert (len(spares.examine(paths, Moment.COLD_START)), path.read_bytes()) == (1, sound)
+
+
+@pytest.mark.parametrize(("inode", "fault"), [(1, "had changed on the disk"), (2, None)])
+def test_one_changed_byte_of_a_key_is_damage_unless_the_file_was_replaced(inode, fault):
+    spare, held = spares.Version(b"format 1", 1, 1, 0o600), spares.Version(b"format 2", inode, 2, 0o600)
+    assert spares.judge(spares.KEY, held, spare, Moment.COLD_START, is_readable=True) == fault
