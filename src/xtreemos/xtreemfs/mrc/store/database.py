@@ -40,7 +40,7 @@ from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.disk import Disk
 from xtreemos.xtreemfs.mrc.store.log_folder import LogFolder
 
-REPAIR: Final = "look at its disk; `xos fs fsck --repair` saves what can be read"
+REPAIR: Final = "look at its disk; restore a backup with `xos core restore`, or save what can be read with `xos fs fsck --repair`"
 RESTORE: Final = (
     "look at its disk; restore a backup with `xos core restore`, or accept the changed value with `xos fs fsck --repair`"
 )
