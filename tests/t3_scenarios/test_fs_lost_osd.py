@@ -78,6 +78,29 @@ def test_files_of_a_lost_disk_are_errors_and_no_zeros_and_can_be_written_anew():
             assert not (path / "removed").exists()
 
 
+@pytest.mark.log_warnings(".")
+def test_a_file_that_was_lost_with_the_table_is_an_error_and_the_others_are_served():
+    with FsGrid(mounts=2, verbose=False) as grid:
+        (here, there), osd = grid.paths, grid.osds[0]
+        disk = Path(osd.words[osd.words.index("--disk") + 1])
+        (here / "lost").write_bytes(DATA)
+        sync_mount(here)
+        doomed = list(disk.glob("columns/???/*"))
+        (here / "kept").write_bytes(DATA)
+        (here / "sparse").touch()
+        os.truncate(here / "sparse", len(DATA))
+        sync_mount(here)
+        osd.kill()
+        for path in doomed:
+            path.unlink()
+        os.truncate(disk / "marks/data.mdb", 0)
+        osd.start()
+        assert is_lost((there / "lost").read_bytes)
+        assert is_lost(lambda: append(there / "lost", b"more"))
+        assert (there / "kept").read_bytes() == DATA
+        assert (there / "sparse").read_bytes() == bytes(len(DATA))
+
+
 def write_through(path, data):
     """Write over the beginning of a file; OSError also if the bytes do not arrive."""
     with path.open("r+b") as file:

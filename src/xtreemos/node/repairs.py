@@ -2,7 +2,7 @@
 
 Small files come back from `spares`, and the table of uids from its own spare. The job store is begun anew, so the job managers
 take its attempts for lost. So is the usage store. The file system's servers repair their files themselves,
-and a metadata server leaves a note of that.
+and leave a note of that.
 """
 
 from __future__ import annotations
@@ -30,6 +30,11 @@ LOOK_S: Final = 5.0
 NOTES_BYTES_MAX: Final = 1 << 20
 _UNSPARED: Final = ("jobs.sqlite", usage_store.FILE)
 """These stores have no copy. Their spare is an empty file, which shows that the store has existed."""
+_SERVER_LINES: Final = {
+    **dict.fromkeys(spares.SERVERS, "the metadata in {folder} was damaged, and is copied anew from the primary: {reason}"),
+    "fs/*/osd": "{reason}: the object server has rebuilt its table. Lost files are copied from other replicas; `xos fs fsck` lists the rest",
+}
+"""Folders of servers, and the line for a note that is found there."""
 
 
 def notes_of(paths: NodePaths) -> Path:
@@ -51,11 +56,12 @@ def _mark_stores(paths: NodePaths) -> None:
 
 
 def _take_server_notes(paths: NodePaths) -> Iterator[str]:
-    for note in (note for server in spares.SERVERS for note in paths.private.glob(f"{server}/{DAMAGE_NOTE}")):
-        with contextlib.suppress(OSError):  # `xos up` and xosd may both have found it
-            reason = note.read_text(errors="replace")
-            note.unlink()
-            yield f"the metadata in {note.parent} was damaged, and is copied anew from the primary: {reason}"
+    for server, line in _SERVER_LINES.items():
+        for note in paths.private.glob(f"{server}/{DAMAGE_NOTE}"):
+            with contextlib.suppress(OSError):  # `xos up` and xosd may both have found it
+                reason = note.read_text(errors="replace")
+                note.unlink()
+                yield line.format(folder=note.parent, reason=reason)
 
 
 def _notice_deletion(path: Path) -> str:

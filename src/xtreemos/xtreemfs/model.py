@@ -569,7 +569,7 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     boot: str = ""
     """Another one when its machine went down, or a sync failed: bytes that were not synced may be lost."""
     since: int = 0
-    """When its store was made, seconds since 1970: it has nothing that was written here before. 1: not known; 0: its version knows no `Capability.since`."""
+    """When its store was made or lost a part, seconds since 1970: it may lack what was written before. 1: not known; 0: its version knows no `Capability.since`."""
     used_bytes: int = -1
     """What its files take, with their sums; others may use the same disks. -1: it does not say."""
     site: str = ""
@@ -618,7 +618,7 @@ OSD_FREE_BYTES_MAX = 1 << 30
 OSD_RESERVE_BYTES = 64 << 20
 OSD_RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
 DAMAGE_NOTE = "store.damaged"
-"""A metadata server that replaces its damaged store leaves the reason in this file of its folder, for `node.repairs`."""
+"""A server that replaces its damaged store or table leaves the reason in this file of its folder, for `node.repairs`."""
 OSD_BEAT_S = 10
 SEED_BYTES = 32
 """The length of a metadata server's stored signing key."""

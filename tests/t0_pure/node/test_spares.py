@@ -219,6 +219,14 @@ def test_the_note_of_a_metadata_server_that_has_replaced_its_store_is_reported_o
     assert repairs.notes_of(paths).read_text().count("standby/x was damaged, and is copied anew from the primary: a wrong") == 1
 
 
+def test_the_note_of_an_object_server_that_has_rebuilt_its_table_is_reported_once(paths):
+    (folder := paths.private / "fs/x/osd").mkdir(parents=True, exist_ok=True)
+    (folder / DAMAGE_NOTE).write_text("data.mdb has damaged pages")
+    for _look in range(2):
+        repairs.repair_files(paths, Moment.RUNNING)
+    assert repairs.notes_of(paths).read_text().count("data.mdb has damaged pages") == 1
+
+
 @pytest.mark.usefixtures("older")
 def test_sound_databases_are_left_alone_and_a_purge_is_no_damage(paths):
     spare = (paths.private / "accounts.sqlite.spare").read_bytes()

@@ -71,6 +71,11 @@ def is_outdated(sums: File, marked: bytes) -> bool:
     return bool(marked) and 0 < _stamp_number(sums.pread(_STAMP_BYTES, _STAMP_AT) or b"") < _stamp_number(marked)
 
 
+def has_stamp(sums: File) -> bool:
+    """Tell whether a column was changed in its own files. A mere copy of a pack's record has no stamp."""
+    return _stamp_number(sums.pread(_STAMP_BYTES, _STAMP_AT) or b"") > 0
+
+
 def _header(raw: bytes) -> Fence | None:
     if len(raw) < _HEADER.size + _CHECK.size:
         return None

@@ -3,7 +3,8 @@
 Without that a disk that is not mounted would look like an empty one, and every file on it like a hole. If some are missing the others are
 served; an empty folder is left alone then, for it may be the place where a missing disk is to be mounted. If the folder of a missing disk is not
 given any more its owner has given it up: the others go on as a store that was made just now, so what they lack of older files is lost. Should the
-disk come back all the same, its files are there again, but for those that were written anew meanwhile.
+disk come back all the same, its files are there again, but for those that were written anew meanwhile. A disk whose table is lost does not know
+what it should have, so the store counts as made just now then, too.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.util import formats
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import SPARE_SUFFIX, write_atomically
+from xtreemos.xtreemfs.model import DAMAGE_NOTE
 from xtreemos.xtreemfs.osd.disk_store import DiskStore
 from xtreemos.xtreemfs.osd.files import RealDisk
 from xtreemos.xtreemfs.osd.marks import Marks, mark_row
@@ -72,6 +74,22 @@ def _announce_packs(folder: Path, names: dict[Path, DiskName]) -> None:
     write_atomically(folder / NAME_FILE, formats.to_json(names[folder], FORMAT))
 
 
+def _write_name(folder: Path, name: DiskName) -> None:
+    number = FORMAT if (folder / "columns" / PACKS).exists() else formats.FIRST
+    write_atomically(folder / NAME_FILE, formats.to_json(name, number))
+
+
+def _leave_note(folder: Path, reason: str) -> None:
+    """Add a reason to the note for `node.repairs`."""
+    note = folder / DAMAGE_NOTE
+    try:
+        before = note.read_bytes() + b"; " if note.exists() else b""
+        if os.fsencode(reason) not in before:
+            write_atomically(note, before + os.fsencode(reason))
+    except OSError as error:
+        log.warning("`xos health` cannot report this damage: %s", error)
+
+
 def _takes_writes(folder: Path) -> bool:
     try:
         os.close(os.open(folder / NAME_FILE, os.O_RDWR | os.O_CLOEXEC))
@@ -93,7 +111,11 @@ class Disks:
         self.folders = [folder for folder in folders if folder in names]
         ordered = sorted(names, key=lambda folder: names[folder].id)
         self.disks = [RealDisk(folder / "columns") for folder in ordered]
-        self.tables = [open_marks(folder / "marks", disk, int(time.time())) for folder, disk in zip(ordered, self.disks, strict=True)]
+        on_loss = partial(self._on_lost_marks, names, folders[0])
+        self.tables = [  # a disk is joined only after its table was made
+            open_marks(folder / "marks", disk, int(time.time()), on_loss if names[folder].together else None)
+            for folder, disk in zip(ordered, self.disks, strict=True)
+        ]
         self.shelves = [
             DiskStore(disk, Marks(table), partial(_announce_packs, folder, names))
             for folder, disk, table in zip(ordered, self.disks, self.tables, strict=True)
@@ -137,6 +159,19 @@ class Disks:
             raise DiskRefused("no folder of this OSD can be used", "see its log")
         return names
 
+    def _on_lost_marks(self, names: dict[Path, DiskName], first: Path, reason: str) -> None:
+        """Count as a store that was made just now, durably, and leave a note in the first folder.
+
+        One name is enough, for the newest counts. It must not be that of a disk that was given up: see `_forget_replaced`.
+        """
+        folder = max(names, key=lambda one: (_takes_writes(one), names[one].since))
+        self.since = max(int(time.time()), self.since + 1)
+        names[folder] = msgspec.structs.replace(names[folder], since=self.since)
+        (folder / (NAME_FILE + SPARE_SUFFIX)).unlink(missing_ok=True)  # the node would undo a change of one bit as damage
+        _write_name(folder, names[folder])
+        if first in names:  # else that disk is reported as missing
+            _leave_note(first, reason)
+
     def _forget_replaced(self, names: Sequence[DiskName]) -> None:
         """Remove from disks that were given up, and are there again, the columns that others have: those were written anew meanwhile."""
         for at, name in enumerate(names):
@@ -158,9 +193,8 @@ class Disks:
         folders = {name.id: str(folder) for folder, name in names.items()}
         for folder, name in names.items():
             joined = msgspec.structs.replace(name, together=together, since=self.since, folders=folders)
-            if name != joined:
-                number = FORMAT if (folder / "columns" / PACKS).exists() else formats.FIRST
-                write_atomically(folder / NAME_FILE, formats.to_json(joined, number))
+            if (name.together, name.folders) != (together, folders):  # for `since` alone, one disk is enough
+                _write_name(folder, joined)
                 names[folder] = joined
 
     def _name(self, folder: Path, vo: str, node: str) -> DiskName | None:

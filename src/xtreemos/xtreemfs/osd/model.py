@@ -29,7 +29,10 @@ class DiskName(msgspec.Struct, frozen=True):
     together: tuple[str, ...]
     """Ids of all disks of this OSD."""
     since: int = 1
-    """When the OSD's store was made, seconds since 1970: what was written before is on none of its disks. 1: by a version that did not note it."""
+    """When the OSD's store was made, or last lost a disk or a table, seconds since 1970: what was written before may be on none of its disks.
+
+    The newest of all disks counts. 1: by a version that did not note it.
+    """
     folders: dict[str, str] = {}
     """Id of each disk of this OSD -> where it was when all were there last."""
 

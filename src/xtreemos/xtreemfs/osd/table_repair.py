@@ -4,6 +4,9 @@ A column whose mark is lost counts as clean with its present length. Unless a cl
 mismatch is then damage, and is never taken for the effect of a crash. A lost fence is dropped: its writer's session has ended, and
 the columns' headers record epochs too. A deleted file stays deleted. If marks may be lost, the checkpoints of the packs are
 removed, so that the start scans all packs and finds their columns again.
+
+Only a mark tells a lost column from a hole. In a table that is made anew, sums without their bytes therefore get the mark of a lost
+column. Of other lost columns no trace is left: `Disks` is told, and stops vouching for the absence of older ones.
 """
 
 from __future__ import annotations
@@ -18,10 +21,11 @@ from typing import Final
 
 import msgspec
 
-from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.foundation.util.atomic_files import sync_path, write_atomically
 from xtreemos.xtreemfs.auth.capability import Fence
 from xtreemos.xtreemfs.lmdb.salvage import Pages
 from xtreemos.xtreemfs.model import WIDTH_MAX
+from xtreemos.xtreemfs.osd.column import has_stamp
 from xtreemos.xtreemfs.osd.files import Disk
 from xtreemos.xtreemfs.osd.marks import (
     LmdbTable,
@@ -45,32 +49,49 @@ from xtreemos.xtreemfs.osd.marks import (
     taken_row,
     wide_row,
 )
-from xtreemos.xtreemfs.osd.model import PARTS, DamageRow, Key, Mark, data_name, key_of
+from xtreemos.xtreemfs.osd.model import PARTS, DamageRow, Key, Mark, data_name, key_of, sums_name
 from xtreemos.xtreemfs.osd.packs import FOLDER, NO_PACK, is_sound
 from xtreemos.xtreemfs.osd.snapshot_blocks import LOST_BLOCKS, LOST_LAYER, Layer, check_blocks
 
 log = logging.getLogger(__name__)
 
 _SOME: Final = Key(1, 0)
+_LOST_MARK: Final = encode(Mark(clean=False, length=0))
 
 
-def open_marks(folder: Path, disk: Disk, now_s: int) -> LmdbTable:
-    """Open the table of a disk. One with damaged pages is made anew of the rows that can be read, and kept beside it. OSError: the disk failed."""
+def open_marks(folder: Path, disk: Disk, now_s: int, on_loss: Callable[[str], None] | None = None) -> LmdbTable:
+    """Open the table of a disk. One with damaged pages is made anew of the rows that can be read, and kept beside it.
+
+    Args:
+        folder: where the table is.
+        disk: its columns.
+        now_s: seconds since 1970.
+        on_loss: given if the disk has had a table. It is called with the reason if marks may be lost, and before the table is
+            replaced: after that, no start would know.
+
+    Raises:
+        OSError: the disk failed.
+    """
     path = folder / "data.mdb"
-    is_lost = not (path.exists() and path.stat().st_size) and any(key_of(name) for name, _taken in disk.walk())
+    is_new = not (path.exists() and path.stat().st_size)
+    is_lost = is_new and (on_loss is not None or any(key_of(name) for name, _taken in disk.walk()))
     if is_lost:  # else the columns would count as never synced, and their damage as the effect of a crash
         log.error("%s is missing or empty: look at its disk. A scrub tells what is lost of files", path)
     kept = {} if is_lost else _rows_of_damaged(path, is_index=any(disk.walk(FOLDER)))
     if kept is None:
         table = LmdbTable(folder)
+        for made in (path, folder, folder.parent) if is_new else ():  # or it would count as lost after a power cut
+            sync_path(made)
         mend_marks(disk, table, now_s)
         return table
+    if on_loss is not None:
+        on_loss(f"{path} was missing or empty" if is_lost else f"{path} had damaged pages")
     fresh = folder / "new"
     shutil.rmtree(fresh, ignore_errors=True)
     table = LmdbTable(fresh)
     table.commit(kept)
     mend_marks(disk, table, now_s)
-    table.commit(_marks_anew(disk, table) | _no_checkpoints(table))
+    table.commit(_marks_anew(disk, table) | _marks_of_lone_sums(disk, table) | _no_checkpoints(table))
     table.close()
     if not is_lost:
         (folder / "damaged.mdb").unlink(missing_ok=True)
@@ -101,6 +122,31 @@ def _marks_anew(disk: Disk, table: Table) -> dict[bytes, bytes | None]:
     keys = [key for name, _taken in disk.walk() if (key := key_of(name)) is not None]
     held = ((key, marks.mark(key)) for key in keys if table.get(gone_row(key.ino)) is None)
     return {mark_row(key): _mark(disk, key) for key, mark in held if mark is None or mark.clean}
+
+
+def _marks_of_lone_sums(disk: Disk, table: Table) -> dict[bytes, bytes | None]:
+    """Return marks for the columns that have lost both their bytes and their marks, and have left their sums."""
+    names, rows = {name for name, _taken in disk.walk()}, dict[bytes, bytes | None]()
+    for key in filter(None, (key_of(name.removesuffix(".sums")) for name in names)):
+        if data_name(key) in names or table.get(mark_row(key)) is not None or table.get(gone_row(key.ino)) is not None:
+            continue
+        try:
+            rows[mark_row(key)] = _mark_by_sums(disk, key)
+        except OSError as error:  # the other columns of a failing disk are served on
+            log.info("%s cannot be read: %s", sums_name(key), error)
+            rows[mark_row(key)] = _LOST_MARK
+    return rows
+
+
+def _mark_by_sums(disk: Disk, key: Key) -> bytes | None:
+    if (sums := disk.open(sums_name(key), create=False)) is None:
+        return None
+    with contextlib.closing(sums):
+        if has_stamp(sums):  # a record of it in a pack is outdated
+            return _LOST_MARK
+        return (
+            _mark(disk, key) if sums.size()[0] else None
+        )  # of a release before 0.6, or of an `unpack` that a crash has interrupted
 
 
 def _no_checkpoints(table: Table) -> dict[bytes, bytes | None]:
