@@ -590,6 +590,7 @@ OSD = (
     Row("osd.sync",             "C X C C C C C + C", lambda s: p.OsdSync(s.rights, 0)),
     Row("osd.fence",            "C X C C C C C K +", lambda s: p.OsdFence(s.file, 0, (0,))),
     Row("osd.delete",           "C X C C C C C K +", lambda s: p.OsdDelete(())),
+    Row("osd.unlinked",         "C X C C C C C K +", lambda s: replicas.Unlinked((), b"")),
     Row("osd.oldblocks",        "C X C C C C C K +", lambda s: replicas.OldBlocks()),
     Row("osd.judged",           "C X C C C C C K +", lambda s: replicas.Judged("n1", "no boot")),
     Row("osd.proofs",           "C X C C C C C K +", lambda s: replicas.AskProofs("n1")),

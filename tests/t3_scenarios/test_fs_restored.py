@@ -79,6 +79,19 @@ def _lost(grid):
     return ask(grid.mrc_socket, "mrc.health", calls.params(AskHealth(messages.Who(0))))["files"]["lost"]
 
 
+def _has_told_all(grid):
+    """Tell whether the metadata server runs, and the object servers have answered all deletions."""
+    try:
+        return not ask(grid.mrc_socket, "mrc.status", calls.params(messages.Status(messages.Who(0))))["garbage"]
+    except rpc.NoConnection:
+        return False
+
+
+def _inode_count(folder):
+    found = os.statvfs(folder)
+    return found.f_files - found.f_ffree
+
+
 def _change_snapshot(grid, method, message):
     async def call():
         with contextlib.closing(await rpc.connect_unix(grid.mrc_socket)) as peer:
@@ -88,15 +101,18 @@ def _change_snapshot(grid, method, message):
     asyncio.run(call())
 
 
-def _deleted(grid, count):
-    """Tell whether every object server has deleted so many files."""
-
-    async def deleted(node):
+def _count_columns(grid, node, is_counted):
+    async def count():
         with contextlib.closing(await rpc.connect_unix(grid.osd_socket(node))) as peer:
             call = peer.open("osd.columns", calls.params(messages.OsdColumns()))
-            return sum([row[2] == "deleted" async for rows in call.events() for row in rows])
+            return sum([is_counted(row) async for rows in call.events() for row in rows])
 
-    return all(asyncio.run(deleted(f"n{number + 1}")) == count for number in range(len(grid.osds)))
+    return asyncio.run(count())
+
+
+def _deleted(grid, count):
+    """Tell whether every object server has deleted so many files."""
+    return all(_count_columns(grid, f"n{number + 1}", lambda row: row[2] == "deleted") == count for number in range(len(grid.osds)))
 
 
 @pytest.mark.log_warnings(".")
@@ -217,6 +233,53 @@ def test_files_and_snapshots_that_were_removed_after_the_backup_are_lost_and_not
         wait_for(lambda: "all files are compared: " in grid.mrc.text(), "the comparison of all files")
         wait_for(lambda: any((grid.folder / "disk-n1").glob("**/columns/*/*.00")), "the new replica of the kept file")
         wait_for(lambda: counts() == {"all": 2, "lost": 2}, "a lost file, a lost snapshot, and no need of repair")
+
+
+@pytest.mark.log_warnings(".")
+def test_a_file_that_was_removed_after_the_backup_is_lost_although_a_snapshot_keeps_its_data():
+    with FsGrid(mounts=2, osds=2, policy=VolumePolicy(copies=2)) as grid:
+        here, there = grid.paths
+        before = {"deleted": OLD, "renamed-over": SMALL, "unchanged": OLD}
+        for name, data in before.items():
+            (here / name).write_bytes(data)
+        _read_elsewhere(there)
+        _change_snapshot(grid, "mrc.snapshot", MakeSnapshot)
+        count = _inode_count(here)
+        restore = back_up_metadata(grid)
+        (here / "deleted").write_bytes(b"new\n")
+        (here / "draft").write_bytes(b"saved by rename\n")
+        (here / "draft").rename(here / "renamed-over")
+        sync_mount(here)
+        _read_elsewhere(there)
+        grid.mounts[1].stop()
+        for osd in grid.osds:  # they are told later, by another process of the metadata server
+            osd.stop()
+        (here / "deleted").unlink()
+        sync_mount(here)
+        grid.mounts[0].stop()
+        grid.mrc.kill()
+        for process in (*grid.osds, grid.mrc, grid.mounts[0]):
+            process.start()
+        wait_for(lambda: _inode_count(here) == count - 1, "the end of the files without a name")
+        grid.mounts[0].stop()
+        wait_for(lambda: _has_told_all(grid), "the answers of the object servers")
+        for osd in grid.osds:
+            osd.stop()
+            osd.start()
+        restore()
+        grid.mounts[0].start()
+
+        for name in ("deleted", "renamed-over"):
+            with pytest.raises(OSError, match="Input/output"):
+                (here / name).read_bytes()
+        assert (here / "unchanged").read_bytes() == OLD
+        assert _lost(grid) == 2
+        assert _count_columns(grid, "n1", lambda row: row[5]) == 2, "fsck is told, too"
+        assert _read_elsewhere(here / ".snapshots" / "gone") == before
+        for name in ("deleted", "renamed-over"):
+            (here / name).unlink()
+        wait_for(lambda: _lost(grid) == 0, "the end of the report")
+        assert _read_elsewhere(here / ".snapshots" / "gone") == before
 
 
 @pytest.mark.log_warnings(".")

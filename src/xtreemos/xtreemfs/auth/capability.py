@@ -48,6 +48,12 @@ class Fence(msgspec.Struct, frozen=True, array_like=True):
     layout_version: int = 0
 
 
+class FileFence(Fence, frozen=True, array_like=True):
+    """A fence with the epoch at which its file was deleted while a snapshot kept the columns. Releases up to 0.5 read it as a `Fence`."""
+
+    unlinked_epoch: int = 0
+
+
 class Signer:
     """An MRC's key. Make it from 32 random bytes that only this MRC knows."""
 

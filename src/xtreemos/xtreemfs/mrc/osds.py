@@ -25,6 +25,7 @@ from xtreemos.xtreemfs.protocol.replicas import (
     ColumnState,
     Judged,
     OldBlocks,
+    Unlinked,
 )
 from xtreemos.xtreemfs.striping import OsdConnections
 
@@ -90,6 +91,10 @@ class Osds:
     async def delete(self, osd: str, inos: tuple[int, ...], width: int, proof: bytes = b"") -> None:
         """Delete all columns of these files, none wider than `width`, on one OSD; RemoteError or Unreachable if that is not known to be done."""
         await self._call(osd, "osd.delete", OsdDelete(inos, width, proof))
+
+    async def unlinked(self, osd: str, inos: tuple[int, ...], proof: bytes) -> None:
+        """Tell an OSD that only snapshots have these files; it is ignored if its release does not record that. XosError."""
+        await self._call_new(osd, "osd.unlinked", Unlinked(inos, proof), None)
 
     async def proofs(self, osd: str, mrc: str) -> tuple[bytes, ...]:
         """Return the newest capabilities of `mrc` that an OSD has seen; none if its release keeps none. XosError."""

@@ -19,6 +19,7 @@ from xtreemos.xtreemfs.mrc.expired_sessions import ExpiredSessions
 from xtreemos.xtreemfs.mrc.fencing import Fencing
 from xtreemos.xtreemfs.mrc.losses import Losses
 from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.model import PURGE_KEYS
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.locks import Locking
@@ -229,20 +230,30 @@ class Worker:
                 self._deleting.add(osd)
                 self._beside.start(self._delete(osd, inos), f"deleting on {osd}")
 
-    async def _delete(self, osd: str, inos: list[int]) -> None:
+    async def _delete(self, name: str, inos: list[int]) -> None:
+        osd = name.removeprefix(schema.NOTICE)
         try:
             proof = self._proof()
+            if name != osd and not proof:  # a notice frees no space, so it can wait for its proof
+                self._patience.failed(name, time.monotonic())
+                return
             await self.core.leasing.ordered(None)  # nothing is deleted whose end is not on the disk
             for start in range(0, len(inos), DELETE_BATCH):
                 batch = tuple(inos[start : start + DELETE_BATCH])
-                await self._osds.delete(osd, batch, max(map(self.core.state.garbage_width, batch)), proof)
-                self.core.execute(do.Deleted(osd, batch))
-            self._patience.answered(osd)
+                if name == osd:
+                    await self._osds.delete(osd, batch, max(map(self.core.state.garbage_width, batch)), proof)
+                else:
+                    await self._osds.unlinked(osd, batch, proof)
+                self.core.execute(do.Deleted(name, batch))
+            self._patience.answered(name)
         except XosError as error:
-            if self._patience.failed(osd, time.monotonic()):
-                log.warning("objects on %s cannot be deleted yet: %s", osd, error)
+            if self._patience.failed(name, time.monotonic()):
+                if name == osd:
+                    log.warning("objects on %s cannot be deleted yet: %s", osd, error)
+                else:
+                    log.info("%s cannot be told of deleted files yet: %s", osd, error)
         finally:
-            self._deleting.discard(osd)
+            self._deleting.discard(name)
 
     def _proof(self) -> bytes:
         """Return a capability that opens nothing. By its epoch an older copy of the store will know that it has missed a deletion."""

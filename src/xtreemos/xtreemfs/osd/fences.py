@@ -11,11 +11,13 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from weakref import WeakValueDictionary
 
-from xtreemos.xtreemfs.auth.capability import Fence
+import msgspec
+
+from xtreemos.xtreemfs.auth.capability import Fence, FileFence
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import WIDTH_MAX
 from xtreemos.xtreemfs.osd.disk_store import DiskStore
-from xtreemos.xtreemfs.osd.marks import gone_row
+from xtreemos.xtreemfs.osd.marks import fence_row, gone_row
 
 FENCES_MAX = 65536
 """Kept in memory; others are read from the disks again."""
@@ -24,6 +26,15 @@ REVIVE_S = 30
 """A metadata server has long given up a call that is so old."""
 
 Commit = Callable[[DiskStore, dict[bytes, bytes | None]], Awaitable[None]]
+
+
+def unlinked_epoch(shelf: DiskStore, ino: int) -> int:
+    """Return the `FileFence.unlinked_epoch` that a disk has of a file; 0 if it has none."""
+    row = shelf.marks.table.get(fence_row(ino))
+    try:
+        return msgspec.msgpack.decode(row, type=FileFence).unlinked_epoch if row is not None else 0
+    except msgspec.MsgspecError:  # it is only evidence, and a damaged row must not stop a fence or a listing
+        return 0
 
 
 class Fences:
@@ -62,8 +73,22 @@ class Fences:
             old = self.of(ino)
             fence = Fence(max(epoch, old.epoch), max(layout_version, old.layout_version))
             if fence != old:
-                await asyncio.gather(*(self._keep(shelf, ino, fence) for shelf in self._shelves))
+                await self._keep_all(ino, fence, self.unlinked_epoch(ino))
                 self._known[ino] = fence
+
+    def unlinked_epoch(self, ino: int) -> int:
+        """Return the epoch at which a file that only snapshots have was deleted; 0 for any other file."""
+        return max(unlinked_epoch(shelf, ino) for shelf in self._shelves)
+
+    async def unlink(self, ino: int, epoch: int) -> None:
+        """Record durably that only snapshots have a file. Nothing is refused because of it: they are still read, healed and copied."""
+        async with self._locks.setdefault(ino, asyncio.Lock()):
+            if not self.is_gone(ino):
+                await self._keep_all(ino, self.of(ino), max(epoch, self.unlinked_epoch(ino)))
+
+    async def _keep_all(self, ino: int, fence: Fence, unlinked: int) -> None:
+        row = FileFence(fence.epoch, fence.layout_version, unlinked) if unlinked else fence
+        await asyncio.gather(*(self._keep(shelf, ino, row) for shelf in self._shelves))
 
     async def _keep(self, shelf: DiskStore, ino: int, fence: Fence) -> None:
         try:

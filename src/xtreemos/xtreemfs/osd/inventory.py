@@ -10,6 +10,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.xtreemfs.errors import CapabilityRefused, FsError, HostileRequest
 from xtreemos.xtreemfs.osd.disk_store import DiskStore
+from xtreemos.xtreemfs.osd.fences import unlinked_epoch
 from xtreemos.xtreemfs.osd.model import Key, key_of
 from xtreemos.xtreemfs.osd.packs import FOLDER, name_of
 from xtreemos.xtreemfs.osd.records import HEAD_BYTES
@@ -61,7 +62,7 @@ def rows_of(shelf: DiskStore, inos: frozenset[int]) -> list[ColumnRow]:
         if mark.pack and (name_of(mark.pack) in packs or shelf.marks.mark(key) != mark):
             there[key] = HEAD_BYTES + mark.length
     gone = {ino for ino, _at in shelf.marks.gone() if not inos or ino in inos}
-    rows = [ColumnRow(*key, "there", marked.get(key, -1), taken) for key, taken in there.items()]
+    rows = [ColumnRow(*key, "there", marked.get(key, -1), taken, unlinked_epoch(shelf, key.ino) > 0) for key, taken in there.items()]
     rows += [ColumnRow(*key, "lost", length, 0) for key, length in marked.items() if key not in there and key.ino not in gone]
     rows += [ColumnRow(ino, 0, "deleted", 0, 0) for ino in gone]
     return sorted(rows)
@@ -75,4 +76,4 @@ async def _with_length(store: Store, row: ColumnRow) -> ColumnRow:
             length = entry.column.length if entry.column is not None else -1
     except FsError:
         length = -1  # it is damaged: reading says so
-    return ColumnRow(row.ino, row.column, row.state, length, row.taken_bytes)
+    return ColumnRow(row.ino, row.column, row.state, length, row.taken_bytes, row.is_unlinked)

@@ -63,7 +63,7 @@ from xtreemos.xtreemfs.protocol.messages import (
     Rights,
 )
 from xtreemos.xtreemfs.protocol.repair import COPIER
-from xtreemos.xtreemfs.protocol.replicas import AskColumn, AskProofs, AskRemoved, ColumnState
+from xtreemos.xtreemfs.protocol.replicas import AskColumn, AskProofs, AskRemoved, ColumnState, Unlinked
 from xtreemos.xtreemfs.protocol.replicas import Judged as OsdJudged
 
 log = logging.getLogger(__name__)
@@ -167,6 +167,7 @@ class Service:
             "osd.inuse": self._in_use,
             "osd.fence": self._fence,
             "osd.delete": self._delete,
+            "osd.unlinked": self._unlinked,
             "osd.judged": self._note_judged,
             "osd.oldblocks": self._old_blocks,
             "osd.proofs": self._proofs,
@@ -586,6 +587,20 @@ class Service:
             self._witness.note(self._verifier.capability(message.proof), message.proof)
         await self._store.delete(message.inos, message.width)
         self.removed.set()
+
+    async def _unlinked(self, call: ServerCall) -> None:
+        message = message_of(call.params, Unlinked)
+        self.only_mrc(call.caller, message.inos)
+        if len(message.inos) > INOS_MAX:
+            raise HostileRequest(f"more than {INOS_MAX} files in one call")
+        if not message.inos:
+            return
+        proof = self._verifier.capability(message.proof)
+        self._witness.note(proof, message.proof)
+        noted = (self._store.fences.unlink(ino, proof.epoch) for ino in message.inos)  # together, so that they share commits
+        for outcome in await asyncio.gather(*noted, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
 
     async def _status(self, call: ServerCall) -> dict[str, Any]:
         message_of(call.params, OsdStatus)

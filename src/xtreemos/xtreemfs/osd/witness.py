@@ -117,13 +117,14 @@ async def state_of(store: Store, key: Key) -> ColumnState:
     """Return what there is of a column, and under which epoch and layout it was changed last."""
     if store.fences.is_gone(key.ino):
         return ColumnState("absent", is_deleted=True)
+    unlinked = store.fences.unlinked_epoch(key.ino)
     try:
         async with store.entry(key) as entry, entry.lock:
             version = store.fence(key.ino, entry.column).layout_version
             if entry.column is None:
-                return ColumnState("absent", layout_version=version)
-            return ColumnState("there", *entry.column.refresh(), entry.column.fence.epoch, version)
+                return ColumnState("absent", layout_version=version, unlinked_epoch=unlinked)
+            return ColumnState("there", *entry.column.refresh(), entry.column.fence.epoch, version, unlinked_epoch=unlinked)
     except FsError as error:
         if error.errno != errno.EIO:
             raise
-        return ColumnState("unknown")
+        return ColumnState("unknown", unlinked_epoch=unlinked)

@@ -1043,3 +1043,5 @@ class ColumnRow(Message, frozen=True, array_like=True, order=True):
     length: int
     """Bytes, holes included; -1: not known (only told of clean columns, or where files were asked for)."""
     taken_bytes: int
+    is_unlinked: bool = False
+    """The file was deleted, and the column stays for snapshots."""

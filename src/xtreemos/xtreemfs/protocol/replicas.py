@@ -127,3 +127,13 @@ class ColumnState(Message, frozen=True, array_like=True):
     """Capabilities of older layouts are refused."""
     is_deleted: bool = False
     """The column is absent because its file was deleted, which an OSD remembers for `DELETED_KEEP_S`."""
+    unlinked_epoch: int = 0
+    """Of the `Unlinked` that named the file; 0 if none has."""
+
+
+class Unlinked(Message, frozen=True, array_like=True):
+    """`osd.unlinked` (MRC) -> None: these files were deleted, 10,000 at most, but snapshots keep their columns. Durable when it returns."""
+
+    inos: tuple[int, ...]
+    proof: bytes
+    """As in `OsdDelete`. Its epoch is recorded for each file."""

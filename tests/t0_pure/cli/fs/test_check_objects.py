@@ -66,6 +66,15 @@ def test_a_file_of_which_nothing_is_there_is_named_by_its_path(world):
     assert found[0].problem is None
 
 
+def test_a_lost_file_is_not_revived_from_the_columns_of_its_snapshots(world):
+    world.run(do.CatchUp(ino_of(world), 0, -1, 0, 0, is_lost=True))
+    rows = whole(world)
+    rows["n2"] = [msgspec.structs.replace(rows["n2"][0], is_unlinked=True)]
+    (found,) = look(world, rows)
+    assert "deleted or replaced after the backup" in found.text
+    assert found.problem is None
+
+
 def test_a_column_that_its_osd_misses_is_lost_although_others_are_there(world):
     rows = whole(world)
     rows["n2"] = [ColumnRow(ino_of(world), 1, "lost", 2 * MIB, 0)]

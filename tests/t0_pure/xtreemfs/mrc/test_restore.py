@@ -81,6 +81,13 @@ def test_a_file_without_columns_is_empty_only_if_nothing_suggests_a_loss(inode, 
     assert judge(inode, TWO, [[a], [b]], (100, 200), **{"had_writer": True} | circumstances) == verdict
 
 
+def test_a_file_that_only_snapshots_have_is_lost_and_its_layout_still_catches_up():
+    kept = ColumnState("there", 4, 1, 150, 9, unlinked_epoch=160)
+    assert judge(FILE, TWO, [[DELETED], [kept]], (100, 200), had_writer=False) == Verdict(("a",), layout_version=9, is_lost=True)
+    assert judge(FILE, TWO, [[UNKNOWN], [ColumnState("unknown", unlinked_epoch=160)]], (100, 200), had_writer=False) == LOST
+    assert not judge(FILE, TWO, [[kept], [kept]], (300, 400), had_writer=False).is_lost, "it was in use after that deletion"
+
+
 def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():
     world, first, second = World(), 100 * EPOCHS_A_SECOND, 200 * EPOCHS_A_SECOND
     world.run(do.Begin((BORN_S + 100) * 1000))

@@ -283,12 +283,15 @@ def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[in
         outdated = state.struck(ino) if is_wiped else {}  # no later move proves that their copies were completed
         usable = {column: [row for row in rows if row[0] not in outdated] for column, rows in there.get(ino, {}).items()}
         best = {column: max(rows, key=lambda row: row[1].length) for column, rows in usable.items() if rows}
-        if (columns.silent and ino not in deleted) or any(row.length < 0 for _osd, row in best.values()):
+        replaced = f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version"
+        if any(row.is_unlinked for rows in there.get(ino, {}).values() for _osd, row in rows):  # the columns are a snapshot's
+            yield Finding(replaced, ino)
+        elif (columns.silent and ino not in deleted) or any(row.length < 0 for _osd, row in best.values()):
             yield Finding(f"{name}: its data is not where this older metadata has it", ino, "it is looked for when all object servers answer")
         elif is_wiped and not best and ino not in deleted:
             yield Finding(f"{name}: it was on replaced disks, and no other replica is known to be current; restore it from a backup", ino)
         elif layout is None or not best:
-            yield Finding(f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version", ino)
+            yield Finding(replaced, ino)
         else:
             osds = tuple(best.get(column, best[min(best)])[0] for column in range(len(layout.replicas[0].osds)))
             layout = msgspec.structs.replace(layout, version=layout.version + LAYOUTS_LEAP, replicas=(Replica(osds),))

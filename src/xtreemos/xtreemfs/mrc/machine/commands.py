@@ -230,7 +230,7 @@ class Purge(Command, frozen=True, array_like=True, tag=19):
 
 
 class Deleted(Command, frozen=True, array_like=True, tag=20):
-    """An OSD has deleted these files' columns."""
+    """An OSD has deleted these files' columns; with `schema.NOTICE` before its name, it has recorded that only snapshots have them."""
 
     osd: str
     inos: tuple[int, ...]

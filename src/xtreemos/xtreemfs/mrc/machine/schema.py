@@ -13,7 +13,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `o` | ino 8 | "" | an inode without a name that somebody has open (who: the lease table knows, from the clients) |
 | `w` | ino 8, client | `Writer` | a client may write the file and its end is not noted: if it dies, the size is asked from the OSDs (client "": being fenced; `EVICTED` for its first digit: it may resume) |
 | `L` | ino 8 | list of `checkpoint_locks.Mark` | locks that checkpoints contain, and who has taken them since |
-| `g` | ino 8 | list: number of columns (none in old rows: 64), OSD names | a file that is gone, whose OSDs have not all answered its deletion |
+| `g` | ino 8 | list: number of columns (none in old rows: 64), OSD names | a file that is gone, whose OSDs have not all answered its deletion (`NOTICE` before a name: that OSD is only told of it) |
 | `v` | id 4 | `Volume` | |
 | `V` | name | id 4 (raw) | names are unique among volumes that are not gone |
 | `k` | id 4 | 8 (raw) | largest inode number given in the volume |
@@ -65,6 +65,11 @@ OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3", SHARED}  # formats tha
 FORMATS: Final = b"xos-mrc-"  # of any version
 EVICTED: Final = "~"
 """Marks a writer's row as that of an evicted client: see `mrc.evictions`."""
+NOTICE: Final = "~"
+"""Before an OSD's name in a row of garbage: it keeps the file for snapshots, and is only told of the deletion, as evidence for `mrc.restore`.
+
+This needs no new format: to releases up to 0.5 it is the name of an OSD that does not exist, so they delete nothing.
+"""
 KEY_BYTES_MAX: Final = 511  # LMDB's
 
 INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, GARBAGE = b"i", b"l", b"d", b"c", b"x", b"o", b"w", b"g"

@@ -335,20 +335,25 @@ class State:
             self.put_struck(osd, ino, None)
         if cold.layout is not None:
             width = max(len(replica.osds) for replica in cold.layout.replicas)
-            self._add_garbage(ino, width, {*cold.struck, *(() if is_kept else cold.layout.osds)})
+            self._add_garbage(ino, width, {*cold.struck, *(() if is_kept else cold.layout.osds)}, kept_by=cold.layout.osds)
 
     def add_garbage(self, ino: int, layout: Layout | None, width: int = 0) -> None:
         """Remember that a file's columns are to be deleted on its OSDs: those of its layout, or the first `width`."""
         if layout is not None:
             self._add_garbage(ino, width or max(len(replica.osds) for replica in layout.replicas), layout.osds)
 
-    def _add_garbage(self, ino: int, width: int, osds: Iterable[str]) -> None:
-        osds = {*osds, *self.garbage(ino)}  # a file that a snapshot had, too, is deleted in two steps
-        if osds:
-            self.kv.put(schema.GARBAGE + schema.pack64(ino), _encode((width, *sorted(osds))))
+    def _add_garbage(self, ino: int, width: int, osds: Iterable[str], *, kept_by: Iterable[str] = ()) -> None:
+        names = {*osds, *self._garbage_names(ino)}  # a file that a snapshot had, too, is deleted in two steps
+        names |= {schema.NOTICE + osd for osd in kept_by}
+        names -= {schema.NOTICE + name for name in names}  # a deletion needs no notice
+        if names:
+            self.kv.put(schema.GARBAGE + schema.pack64(ino), _encode((width, *sorted(names))))
 
     def garbage(self, ino: int) -> tuple[str, ...]:
         """Return the OSDs that have not answered the deletion of a file yet."""
+        return tuple(name for name in self._garbage_names(ino) if not name.startswith(schema.NOTICE))
+
+    def _garbage_names(self, ino: int) -> tuple[str, ...]:
         data = self.kv.get(schema.GARBAGE + schema.pack64(ino))
         return _osds_of(data) if data is not None else ()
 
@@ -358,8 +363,8 @@ class State:
         return next((item for item in row if isinstance(item, int)), WIDTH_MAX)
 
     def garbage_done(self, ino: int, osd: str) -> None:
-        """Note that an OSD has deleted its columns of a file."""
-        left = [name for name in self.garbage(ino) if name != osd]
+        """Note that an OSD has deleted its columns of a file, or has answered a `schema.NOTICE`."""
+        left = [name for name in self._garbage_names(ino) if name != osd]
         key = schema.GARBAGE + schema.pack64(ino)
         if left:
             self.kv.put(key, _encode((self.garbage_width(ino), *left)))
@@ -367,7 +372,7 @@ class State:
             self.kv.delete(key)
 
     def all_garbage(self, after: int, limit: int) -> list[tuple[int, tuple[str, ...]]]:
-        """Return at most `limit` rows (ino, OSDs to ask) with larger inode numbers than `after`."""
+        """Return at most `limit` rows (ino, OSDs to ask, some as `schema.NOTICE`) with larger inode numbers than `after`."""
         start = schema.GARBAGE + schema.pack64(after + 1)
         rows = self.kv.scan(start, schema.prefix_range(schema.GARBAGE)[1], limit)
         return [(schema.ino_of(key), _osds_of(value)) for key, value in rows]

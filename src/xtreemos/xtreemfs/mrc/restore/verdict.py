@@ -80,12 +80,16 @@ def judge(
     if not left or (is_nowhere and any(one.is_deleted for columns in told for one in columns)):
         return Verdict(is_lost=True)
     known = {at: news(columns) for at, columns in left.items() if all(one.state != "unknown" for one in columns)}
+    # One object server's word is enough: the others may have been down, and nothing is destroyed because of it.
+    is_unlinked = any(forgotten[0] < one.unlinked_epoch <= forgotten[1] for columns in told for one in columns)
     if not known:
-        return Verdict(is_lost=is_nowhere and (len(left) < len(replicas) or not has_equal_replica))
+        return Verdict(is_lost=is_unlinked or (is_nowhere and (len(left) < len(replicas) or not has_equal_replica)))
     best = max(known, key=lambda at: (known[at], sum(one.length for one in left[at])))
     (epoch, version), columns = known[best], left[best]
     current = {at for at in left if known.get(at, (0, 0)) == known[best]}
     outdated = tuple(osd for at, replica in enumerate(layout.replicas) if at not in current for osd in replica.osds)
+    if is_unlinked:  # its snapshots are read through the same layout
+        return Verdict(outdated, layout_version=version, is_lost=True)
     size = layout.size_from_columns(tuple(one.length for one in columns))
     if epoch or (had_writer and size != inode.size):
         return Verdict(outdated, size, sum(one.blocks for one in columns), version)

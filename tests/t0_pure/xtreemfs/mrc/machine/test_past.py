@@ -142,7 +142,7 @@ def test_each_snapshot_reads_as_the_volume_was_and_files_are_deleted_when_the_la
             history.check()
     let_go(history.world)
     history.check()
-    garbage = {ino for ino, _osds in history.world.state.all_garbage(0, 1 << 20)}
+    garbage = {ino for ino, _osds in history.world.state.all_garbage(0, 1 << 20) if history.world.state.garbage(ino)}
     assert garbage == history.files - history.needed()
     for name in list(history.copies):
         history.world.run(do.DropSnapshot(1, name))
@@ -272,11 +272,11 @@ def test_a_removed_volume_takes_its_snapshots_with_it(keys):
     for number in range(10):
         world.unlink(f"f{number}")
     snap(world, "two", 902)
-    assert not world.state.all_garbage(0, 100)
+    assert world.state.all_garbage(0, 100) == [(ino, ("~n1", "~n2")) for ino in kept[:10]], "notices, and no deletion"
     world.run(do.RemoveVolume(1, force=True))
     while not world.run(do.Purge(1, keys)):
         pass
-    assert {ino for ino, _osds in world.state.all_garbage(0, 100)} == set(kept)
+    assert world.state.all_garbage(0, 100) == [(ino, ("n1", "n2")) for ino in kept]
     assert not [key for key in world.kv.rows if key[:1] in (schema.OLD, schema.SNAPSHOTS, schema.SHOWN)]
 
 
