@@ -734,7 +734,20 @@ FOR_PERSONAL = {
     "osd": {"osd.status": "+", "osd.reads": "0", "osd.writes": "0"}
     | {
         f"osd.{name}": "K"
-        for name in ("fence", "delete", "oldblocks", "judged", "proofs", "removed", "column", "empty", "heal", "condemn", "pull")
+        for name in (
+            "fence",
+            "delete",
+            "unlinked",
+            "oldblocks",
+            "judged",
+            "proofs",
+            "removed",
+            "column",
+            "empty",
+            "heal",
+            "condemn",
+            "pull",
+        )
     },
     "mrc": {"mrc.struck": "P", "mrc.repairs": "P"},
     "mrc directly": {"mrc.names": "+"},
