@@ -528,7 +528,7 @@ def test_poweroff_under_a_checkpointed_job_loses_none_of_its_work(node):
     node.wait(f"{RUN} -- grep -qx 3 steps")
     word, done = node.out(f"xos logs --stdout {job}").split()[1], len(node.out(f"{RUN} -- cat steps").split())
     assert job not in node.out("xos checkpoint")
-    script = 'test -e boots && exit; trap "xos ps && touch answered; exit" USR1; xos ps; echo ready; while sleep 0.5; do :; done'
+    script = 'mkdir first || exit 0; trap "xos ps && touch answered; exit" USR1; xos ps; echo ready; while sleep 0.5; do :; done'
     caller = begin(node, script, options="--retry 1 --signal USR1")
     scope = node.out("systemctl list-units --plain -t scope | awk '/agent of the jobs of carol/ {print $1}'")
     assert "xtreemos.service" in node.out(f"systemctl show -P Before {scope}"), "an agent must outlast the departure"
