@@ -242,7 +242,11 @@ def test_transient_nodes_and_earlier_releases_exclude_each_other(vo):
         vo.call("resource_invite", **TERMS)
 
 
-SOAK = pytest.param(int(os.environ.get("XOS_JOINS", "10000")), marks=pytest.mark.soak(case="transient-nodes"), id="soak")
+SOAK = pytest.param(
+    int(os.environ.get("XOS_JOINS", "10000")),
+    marks=[pytest.mark.soak(case="transient-nodes"), pytest.mark.timeout(1800)],
+    id="soak",
+)
 
 
 @pytest.mark.parametrize("joins", [100, SOAK])
