@@ -21,6 +21,7 @@ from xtreemos.names import unix_name
 from xtreemos.node.checkpoint.service import MoveService
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.files.folder_homes import FolderHomes
+from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs.attempt_store import NodeStore
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.groupcommit import GroupCommit
@@ -180,8 +181,9 @@ class NodeKit(JobHook):
         async def follows(_running):
             pass
 
+        gpus = Gpus(self.jobs.node, self.paths, self.jobs.ledger)
         return MoveService(
-            self.jobs, vos, follows, cut_off=parts.cut_off, quiet=quiet, gate=Gate(), show=no_images, has_files=False
+            self.jobs, vos, follows, cut_off=parts.cut_off, quiet=quiet, gate=Gate(), gpus=gpus, show=no_images, has_files=False
         )
 
     def admit(self, _spec: Any) -> None:

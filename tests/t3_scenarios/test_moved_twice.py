@@ -11,6 +11,7 @@ from kits.nodejobs import USER, VO, NodeKit
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import TryLater
 from xtreemos.node.checkpoint.image.dump_restore import Checkpointer
+from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs.refusals import NoSuchJob
 
 SPEC = JobSpec(job="jaaaaaaaaaaaa", vo=VO, user=USER, argv=["true"], detached=True)
@@ -26,7 +27,8 @@ def jobs(tmp_path):
 @pytest.mark.integrity
 def test_an_attempt_that_was_told_to_leave_gets_no_further_turn(jobs):
     async def two_moves():
-        saver, running = Checkpointer(jobs, contextlib.nullcontext), jobs.enter(SPEC, attempt=1, sid="s")
+        saver = Checkpointer(jobs, contextlib.nullcontext, Gpus(jobs.node, jobs.paths, jobs.ledger))
+        running = jobs.enter(SPEC, attempt=1, sid="s")
         async with saver.turn(running):
             running.leaves()
         with pytest.raises(TryLater, match="has moved"):

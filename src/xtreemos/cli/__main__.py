@@ -187,11 +187,18 @@ def doctor(
     user: Annotated[
         bool, typer.Option("--user", help="Check what a node without root can do here. This is the default if you run one.")
     ] = False,
+    gpu_checkpoints: Annotated[
+        bool,
+        typer.Option(
+            "--gpu-checkpoints",
+            help="As root, save and restore a small CUDA program. If that works, the node checkpoints GPU jobs.",
+        ),
+    ] = False,
 ) -> None:
     """Check this machine: what works, what is missing, its effect, and how to fix it. As root, also run a trial job."""
     from xtreemos.cli.machine.doctor import doctor as check
 
-    raise typer.Exit(check(as_json, as_node=as_node, user=user))
+    raise typer.Exit(check(as_json, as_node=as_node, user=user, gpu_checkpoints=gpu_checkpoints))
 
 
 def show_help(

@@ -34,6 +34,7 @@ DECLARED: Final[Mapping[str, tuple[Kind, str]]] = {
     "gpus": ("count", "The GPUs that it lends. A job that demands `gpus>=N` books N."),
     "gpu_cards": ("words", "The UUID, vendor, memory, driver and model of each of these GPUs."),
     "gpus_busy": ("words", "The UUIDs of those GPUs that jobs have booked."),
+    "gpu_checkpoints": ("switch", "It can checkpoint jobs that have one GPU."),
     "rdma": ("word", "The fabric of the RDMA devices that it lends. A job that demands this attribute gets them."),
     "arch": ("word", "Its processor's architecture, such as `x86_64`."),
     "kernel": ("word", "Its kernel, such as `6.12.9-amd64`."),

@@ -17,6 +17,8 @@ from xtreemos.foundation.query import BadQuery
 
 CARDS: Final = "gpu_cards"
 BUSY: Final = "gpus_busy"
+CHECKPOINTS: Final = "gpu_checkpoints"
+"""The fact of a node that can save and restore a job with one card."""
 CARDS_MAX: Final = 64
 GPUS_MAX: Final = 1024
 """A larger request counts as this many, which no node has either."""
@@ -55,6 +57,11 @@ class Card:
     """False for integrated graphics and for devices with an unknown driver. Only its node knows this, too."""
     numa: int | None = None
     """The NUMA node to which it is attached. This is not reported either."""
+
+    @property
+    def kind(self) -> str:
+        """The model and the driver. A saved job continues only on a card of the same kind."""
+        return f"{self.model[:80]} with driver {self.driver}"
 
     def as_fact(self) -> str:
         """Return the card as its node reports it."""
@@ -99,6 +106,11 @@ def reported(facts: Mapping[str, Any]) -> list[Card]:
 def reported_busy(facts: Mapping[str, Any]) -> list[str]:
     """Return the UUIDs of the cards that a node reports as booked."""
     return _words(facts, BUSY)
+
+
+def has_free(facts: Mapping[str, Any], kind: str) -> bool:
+    """Tell whether a node reports a free card of this `Card.kind`."""
+    return any(card.kind == kind and card.uuid not in reported_busy(facts) for card in reported(facts))
 
 
 def choose(cards: Iterable[Card], busy: Collection[str], count: int, wanted: str = "") -> list[Card]:

@@ -2,6 +2,7 @@
 
 The device files have NVIDIA's numbers and no driver, so opening one gives ENXIO where it is allowed and EPERM where it is filtered.
 As on a real machine, NVML's order is not that of the files, and /dev/nvidia-uvm is missing until nvidia-modprobe has made it.
+`stand_in_cuda.c` lets a program store memory on a card, and lets `cuda-checkpoint` move that memory.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import os
 import stat
 import subprocess
+import sys
 import uuid
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,30 +21,29 @@ from xtreemos.lab import linux
 from xtreemos.lab.model import LabError
 
 MAJOR: Final = 195
-VERSION: Final = "550.54.15"
+VERSION: Final = "580.65.06"
 FOLDER: Final = Path("/var/lib/stand-in-gpus")
 LIBRARIES: Final = ("libnvidia-ml.so", "libcuda.so")
+TOOL: Final = "cuda-checkpoint"
+BUILT: Final = {
+    "libnvidia-ml.so": ("stand_in_nvml.c", "-shared", "-fPIC", "-Wl,-soname,libnvidia-ml.so.1"),
+    "libcuda.so": ("stand_in_cuda.c", "-shared", "-fPIC", "-pthread", "-Wl,-soname,libcuda.so.1"),
+    TOOL: ("stand_in_cuda.c", "-DTOOL"),
+}
+"""The files that `build` makes, each with its source and the compiler's options."""
 _CARDS: Final = ((1, 81920, "Stand-in Large"), (0, 24564, "Stand-in Small"))
 """Rows of (the N of /dev/nvidiaN, MiB, model), in NVML's order."""
-_MODPROBE: Final = f"#!/bin/sh\nexec mknod -m 666 /dev/nvidia-uvm c {MAJOR} 200\n"
+_MODPROBE: Final = "#!/bin/sh\nexec mknod -m 666 /dev/nvidia-uvm c 1 5\n"
+"""These are the numbers of /dev/zero, which a process can map."""
 
 
 def build(folder: Path) -> None:
-    """Compile the libraries into a machine's folder on the host. Raises LabError."""
+    """Compile the stand-ins into a machine's folder on the host. Raises LabError."""
     if any(line.split()[:1] == [str(MAJOR)] for line in Path("/proc/devices").read_text().splitlines()):
         raise LabError("NVIDIA's driver is loaded, so the stand-ins would be real cards", "leave out --with gpus")
-    source = Path(__file__).with_name("stand_in_nvml.c")
-    for name in LIBRARIES:
-        words = [
-            "cc",
-            "-shared",
-            "-fPIC",
-            f'-DCARDS="{FOLDER}/cards"',
-            f"-Wl,-soname,{name}.1",
-            "-o",
-            str(folder / name),
-            str(source),
-        ]
+    for name, (source, *options) in BUILT.items():
+        files = [f'-DCARDS="{FOLDER}/cards"', f'-DFAULTS="{FOLDER}/faults"']
+        words = ["cc", *options, *files, "-o", str(folder / name), str(Path(__file__).with_name(source))]
         try:
             subprocess.run(words, check=True, capture_output=True)
         except (OSError, subprocess.CalledProcessError) as error:
@@ -66,10 +67,11 @@ def install(node: str, built: Mapping[str, bytes]) -> None:
     FOLDER.mkdir()
     rows = (f"GPU-{uuid.uuid5(uuid.NAMESPACE_DNS, f'{node}.{minor}')} {minor} {size} 0 {model}" for minor, size, model in _CARDS)
     (FOLDER / "cards").write_text("\n".join([VERSION, *rows]) + "\n")
-    for name, data in built.items():
-        (FOLDER / f"{name}.{VERSION}").write_bytes(data)
+    (FOLDER / "faults").touch()
+    for name in LIBRARIES:
+        (FOLDER / f"{name}.{VERSION}").write_bytes(built[name])
         (FOLDER / f"{name}.1").symlink_to(f"{name}.{VERSION}")
-    mounts = [{"hostPath": f"{FOLDER}/{name}.{VERSION}", "containerPath": f"{FOLDER}/{name}.{VERSION}"} for name in built]
+    mounts = [{"hostPath": f"{FOLDER}/{name}.{VERSION}", "containerPath": f"{FOLDER}/{name}.{VERSION}"} for name in LIBRARIES]
     Path("/etc/cdi").mkdir(exist_ok=True)
     Path("/etc/cdi/nvidia.json").write_text(
         json.dumps({"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "containerEdits": {"mounts": mounts}})
@@ -77,6 +79,8 @@ def install(node: str, built: Mapping[str, bytes]) -> None:
     Path("/etc/ld.so.conf.d/stand-in-gpus.conf").write_text(f"{FOLDER}\n")
     subprocess.run(["/sbin/ldconfig", "-X"], check=True, capture_output=True)
     linux.mount("tmpfs", "/usr/local/sbin", "tmpfs", data="mode=0755")
-    helper = Path("/usr/local/sbin/nvidia-modprobe")
-    helper.write_text(_MODPROBE)
-    helper.chmod(0o755)
+    for name, data in {"nvidia-modprobe": _MODPROBE.encode(), TOOL: built[TOOL]}.items():
+        Path("/usr/local/sbin", name).write_bytes(data)
+        Path("/usr/local/sbin", name).chmod(0o755)
+    cards, quiet = [sys.executable, "-IS", str(Path(__file__).with_name("stand_in_cards.py")), str(FOLDER)], subprocess.DEVNULL
+    subprocess.run(["setsid", "--fork", *cards], stdin=quiet, stdout=quiet, stderr=quiet, cwd="/", check=True)

@@ -83,7 +83,7 @@ def build_root(machine: Machine) -> None:
         os.makedirs(place, exist_ok=True)
     linux.mount("", "/", "", flags=linux.MS_REC | linux.MS_PRIVATE)
     linux.set_read_only("/", recursive=True)
-    driver = {name: (machine.folder / name).read_bytes() for name in gpus.LIBRARIES if GPUS in machine.lab.unkind}
+    driver = {name: (machine.folder / name).read_bytes() for name in gpus.BUILT if GPUS in machine.lab.unkind}
     if driver:
         gpus.overlay_dev()
     _mount_kernel_trees()

@@ -25,6 +25,7 @@ from xtreemos.node.admission.program_log import ProgramAudit
 from xtreemos.node.admission.reservations import Reservations
 from xtreemos.node.admission.shares import Shares
 from xtreemos.node.availability import Availability
+from xtreemos.node.checkpoint.image.card_state import SameCard
 from xtreemos.node.checkpoint.precopy import channel
 from xtreemos.node.checkpoint.service import MoveService
 from xtreemos.node.cluster.logins import ClusterLogins
@@ -230,7 +231,9 @@ class Features:
             FileTimeouts(node.paths, node.vos),
             self.mapped,
             self.images,  # after the home, whose ticket opens the image
-            Gpus(node.config.name, node.paths, jobs.ledger),  # after the image, into which it puts the driver
+            self.moves.saver.cards,
+            SameCard(self.moves.book_saved_card),
+            self.gpus,  # after the image, into which it puts the driver
             OwnerFolders(node, self._is_isolated),  # after the image, whose directories a folder may replace
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
@@ -493,11 +496,13 @@ class Features:
         )
         self.temporary = TemporaryJobs(node, jobs, self.policy, self.networks)
         self.images = Images(node, jobs, self.home_rule.hand_over, HookChain([self.policy, self.temporary]))
+        self.gpus = Gpus(node.config.name, node.paths, jobs.ledger)
         self.moves = MoveService(
             jobs,
             node.vos,
             self.detached.check_manager,
             gate=node.gate,
+            gpus=self.gpus,
             is_to_preempt=self.detached.is_to_preempt,
             cut_off=self.parts.cut_off,
             show=self.images.show,

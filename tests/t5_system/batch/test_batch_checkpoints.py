@@ -107,7 +107,7 @@ def test_a_default_restores_a_saved_script_and_no_other(lab):
             assert "(you)" in lab.out("xos vo defaults --mine --checkpoint-every 3s")
         said = slurm(lab, "default", "sbatch --parsable -H -G1 -p gpu --wrap true 2>&1 >id; scancel $(cat id)").splitlines()
         assert [line.split()[1] for line in said][-1] == "ignored:"
-        assert "sbatch: the job runs without the default checkpoints: a job with a GPU cannot be saved" in said
+        assert "sbatch: the job runs without the default checkpoints: a job with a GPU is saved only with the line" in "".join(said)
     finally:
         lab.out("xos vo defaults --mine --checkpoint-every none")
     until(lambda: b"cannot be saved" in lab.sh(f"xos logs {numbers['unsaved']}").stderr, "the job says so", BACK_S)

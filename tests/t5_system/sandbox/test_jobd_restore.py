@@ -105,6 +105,24 @@ def test_a_restored_job_has_the_ids_mounts_and_filter_of_a_new_one(kit, client):
     assert finish(client, restore(kit, client, save(kit, client, "", SELF), uid=OTHER_UID)) == new
 
 
+@pytest.mark.guard
+def test_a_program_that_jobd_executes_in_a_restored_job_has_only_the_jobs_rights(kit, client):
+    job = restore(kit, client, save(kit, client, ""))
+    client.call("go", {"job": job})
+
+    def execute(script, timeout_s=30):
+        return client.call("exec", {"job": job, "argv": ["sh", "-c", script], "env": ["PATH=/usr/bin"], "timeout_s": timeout_s})
+
+    script = "grep -E '^(Uid|Gid|Groups|Cap|NoNew|Seccomp:)' /proc/$p/status; cat /proc/$p/cgroup; readlink /proc/$p/ns/mnt"
+    new = kit.run_job(["sh", "-c", "grep -E '^(Uid|Gid|Groups|Cap|NoNew|Seccomp:)' /proc/self/status"]).out[1].decode()
+    own, of_program = (execute(f"p={pid}; {script}")["output"] for pid in ("self", "$(pgrep -o python3)"))
+    assert own.startswith(new)
+    assert own.partition("Seccomp:")[2] == of_program.partition("Seccomp:")[2]
+    assert execute("exec sleep 100", timeout_s=1)["code"] is None
+    assert execute("pgrep -x sleep")["code"] == 1
+    finish(client, job)
+
+
 def test_a_restore_opens_only_what_its_user_may(kit, client):
     note, closed = kit.home / "note", kit.home / "closed"
     for path, owner in ((note, UID), (closed, 0)):

@@ -109,9 +109,7 @@ DEPENDENCIES: Final = (
     ),
     Dependency(("--json",), "--why", "--json is for the output of --why", "add --why, or put --json behind the program's name"),
 )
-KEEP_AS_RETRY: Final = (
-    "a job with a GPU cannot be checkpointed, so --checkpoint-every acts as --retry: it starts anew if its node fails"
-)
+KEEP_AS_RETRY: Final = "so --checkpoint-every acts as --retry: the job starts anew if its node fails"
 
 
 def _broken(job: JobDefinition, *, detached: bool, is_resolved: bool) -> tuple[Conflict | Dependency, ...]:
@@ -153,6 +151,12 @@ def settled(
             raise UsageError(row.reason, row.hint)
     if job.output is not None:
         redirect.check(job.output, is_array=job.count > 1)
-    if job.keep_s is None or not job.gpu_count or (job.again and not is_resolved):
+    has_several_gpus = job.gpu_count > 1 or (job.gpu_count and job.nodes)
+    if job.keep_s is None or not has_several_gpus or (job.again and not is_resolved):
         return job
-    return replace(job, keep_s=None, retry=job.retry or RETRY_MAX, remark=KEEP_AS_RETRY)
+    return with_retry_only(job, "a job with several GPUs cannot be checkpointed")
+
+
+def with_retry_only(job: JobDefinition, why: str) -> JobDefinition:
+    """Return a job with GPUs that is retried in place of being checkpointed. A rollback would undo the files that it saves itself."""
+    return replace(job, keep_s=None, retry=job.retry or RETRY_MAX, remark=f"{why}, {KEEP_AS_RETRY}")

@@ -63,7 +63,7 @@ def with_checkpoints(
     kept = dataclasses.replace(job, keep_s=every_s, lost_after_s=patience_s, defaulted=(*job.defaulted, "keep_s"))
     has_old_nodes = job.nodes and not releases.is_assured(oldest_release, releases.Feature.DEFAULT_FOR_PARTS)
     obstacles = {
-        "a job with a GPU cannot be saved": job.gpu_count,
+        "a job with a GPU is saved only with the line `#XOS --checkpoint-every`": job.gpu_count,
         _conflict(kept, job): True,
         f"a job on several nodes needs `xos vo oldest-release {releases.Feature.DEFAULT_FOR_PARTS.since}` for them, "
         "or the line `#XOS --checkpoint-every`": has_old_nodes,

@@ -16,7 +16,7 @@ from rich.text import Text
 from xtreemos.cli.common.context import has_sys_admin, node_paths, node_status
 from xtreemos.cli.common.node_problems import full_disks, troubles
 from xtreemos.cli.machine import doctor_client
-from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
+from xtreemos.errors import EXIT_FAILURE, PermissionRefused, UsageError, XosError
 from xtreemos.foundation.doctor.probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.network.addresses import dead_interface
 from xtreemos.foundation.paths import NodePaths, has_node
@@ -196,13 +196,32 @@ def _container_summary(checks: Sequence[Check]) -> str:
     return f"{verdict} To see what it lacks for a full node: xos doctor --node"
 
 
-def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> int:
+def _of_gpu_checkpoints() -> list[Check]:
+    from xtreemos.node.checkpoint import gpu_self_test
+    from xtreemos.node.gpus import lending, probe
+
+    need_node("--gpu-checkpoints")
+    if os.geteuid():
+        raise PermissionRefused("only root can test the checkpoints of GPUs", "use sudo")
+    config = load_node(node_paths())
+    return gpu_self_test.run(node_paths(), lending.lent(probe.find_cards().cards, config.gpus))
+
+
+def _gpu_summary(checks: Sequence[Check]) -> str:
+    if any(check.state == "fail" for check in checks):
+        return "The self-test has not passed. To report that, send this output to the maintainers."
+    return "The self-test has passed, so this node checkpoints jobs with one GPU until its driver changes."
+
+
+def doctor(json: bool = False, *, as_node: bool = False, user: bool = False, gpu_checkpoints: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
     if as_node or user:
         need_node("--node" if as_node else "--user")
     user = user or (not as_node and has_own_node())
     is_root = can_run_node() and os.geteuid() == 0
-    if user:
+    if gpu_checkpoints:
+        checks, summarise = _of_gpu_checkpoints(), _gpu_summary
+    elif user:
         checks, summarise = _without_root(), summary
     elif as_node or (can_run_node() and has_node(node_paths().dir)) or (is_root and has_sys_admin()):
         checks, summarise = _as_node(), summary

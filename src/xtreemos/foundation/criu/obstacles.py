@@ -64,14 +64,19 @@ def open_files(pids: Iterable[int]) -> set[str]:
 
 
 def obstacle(
-    pids: Sequence[int], *, drop_connections: bool = False, inside: tuple[str, ...] = (), is_optional: bool = False
+    pids: Sequence[int],
+    *,
+    drop_connections: bool = False,
+    inside: tuple[str, ...] = (),
+    is_optional: bool = False,
+    may_hold_gpu: bool = False,
 ) -> Obstacle | None:
     """Return why these processes of one job cannot move; None if nothing is seen. Blocks for some milliseconds.
 
     `inside`: how the addresses begin that are the same wherever the job is. `is_optional`: see `far_ends`.
     """
     names = open_files(pids)
-    if any(GPU.match(name) for name in names):
+    if not may_hold_gpu and any(GPU.match(name) for name in names):
         return Obstacle(Kind.GPU, "holds a GPU")
     if any(name.startswith("/dev/infiniband/") for name in names):
         return Obstacle(Kind.OTHER, "holds an RDMA device")

@@ -47,6 +47,8 @@ REFUSAL_NAME = "refusal.log"  # why that library has stopped a save
 # The control groups are ours to make. The job's network has nobody in it who could send while it is saved.
 CRIU_WORDS = ("--manage-cgroups-mode=ignore", "--network-lock", "skip", "--file-locks", "--tcp-established")
 GHOST_BYTES_MAX = 1 << 30  # of a deleted file that is open
+NO_PLUGINS = b"/proc/self/fdinfo"
+"""A folder without libraries. CRIU's plug-in for CUDA would thaw the job, and a restore would need that plug-in too."""
 CRUN_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -89,6 +91,11 @@ class Runtime:
         places = ["--image-path", images, "--work-path", str(job_folder(request))]
         return self._words(request, [*console, "--gid", str(uid)], ["checkpoint", "--leave-running", *places, *CRIU_WORDS])
 
+    def exec_argv(self, request: StartRequest, process: Path, pid_file: Path, join: Sequence[str]) -> list[str]:
+        """Return the command line that runs a further process in the container of `request`, and waits for its end."""
+        groups = [word for group in join for word in ("--group", group)]
+        return self._words(request, groups, ["exec", "--process", str(process), "--pid-file", str(pid_file)])
+
     def _words(self, request: StartRequest, launch: list[str], command: list[str]) -> list[str]:
         log = str(job_folder(request) / "crun.log")
         crun = [*self.crun.words, "--root", str(self.state_dir), "--log", log, "--cgroup-manager", "cgroupfs"]
@@ -103,7 +110,7 @@ class Runtime:
         mounts = [] if request.spare else msgspec.json.decode(Path(request.bundle, "config.json").read_bytes())["mounts"]
         trees = {*SOFTWARE, *(one["destination"] for one in mounts if "rbind" in one["options"])}
         external = external_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes(), trees)
-        config.write_bytes(b"ghost-limit %d\n" % GHOST_BYTES_MAX + external)
+        config.write_bytes(b"ghost-limit %d\nlibdir %b\n" % (GHOST_BYTES_MAX, NO_PLUGINS) + external)
         for name in DUMP_LOG, REFUSAL_NAME, LINKS_NAME, RESET_NAME:
             config.with_name(name).unlink(missing_ok=True)
         return {

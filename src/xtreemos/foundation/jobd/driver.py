@@ -1,4 +1,4 @@
-"""jobd's socket and methods: `hello, spare, start, tasks, close, carry, attach, signal, suspend, hold, restore, go, list, watch, forget` (see README.md)."""
+"""jobd's socket and methods: `hello, spare, start, tasks, close, carry, attach, signal, suspend, exec, hold, restore, go, list, watch, forget` (see README.md)."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from xtreemos.foundation.ipc.frames import Frame, Kind
 from xtreemos.foundation.ipc.peer_credentials import peer_ids
 from xtreemos.foundation.ipc.socketpaths import bind_path
 from xtreemos.foundation.ipc.untrusted_sockets import discard
+from xtreemos.foundation.jobd import execution
 from xtreemos.foundation.jobd.attachment import Attachment, Link
 from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.checkpoint_and_migration import Hold, Wanted
@@ -103,6 +104,7 @@ class Jobd:
         self._spools = Spools(self._loop, partial(free_bytes_of, jobs_dir))
         self._links: dict[int, Link] = {}
         self._spares: dict[str, Spare] = {}
+        self._executing: set[str] = set()
         self._jobs_dir = jobs_dir
         self._spares_dir = socket_path.with_name(SPARES)
         self._jobs.update(self._end_all())
@@ -120,6 +122,7 @@ class Jobd:
             "suspend": self._suspend,
             "credit": self._credit,
             "extend": self._extend,
+            "exec": self._exec,
             "hold": self._hold,
             "restore": self._start,  # a name of its own: a jobd that does not know `restore` among the parameters would run the program anew
             "go": self._go,
@@ -168,7 +171,7 @@ class Jobd:
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
         answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True, "suspends": True}
-        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True, "precopies": True, "extends": True})
+        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True, "lingers": True, "precopies": True, "extends": True, "executes": True})
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
         request = StartRequest.from_params(params)
@@ -340,6 +343,13 @@ class Jobd:
             raise TryLater("the job is being saved, or is ending")
         job.extend(wall_s, params.get("meta"))
         connection.send(Kind.RESULT, frame.channel, {})
+
+    def _exec(self, connection: Connection, frame: Frame, params: Any) -> None:
+        job = self._find(params)
+        if not isinstance(job, Job) or job.request.spare:
+            raise BadRequest("exec: the job has no sandbox of its own")
+        wanted, line = checked(params, execution.Wanted), (connection, frame.channel)
+        execution.Execution(self._loop, self._runtime, self._cgroups, job=job, wanted=wanted, line=line).begin(self._executing)
 
     def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:
         job = self._find(params)

@@ -394,6 +394,20 @@ class Checkpoints:
                     raise CannotRestore(f"it has other software, and {error.message}", is_lasting=True) from error
                 running.notes.append(f"it resumes with the software of node {self._jobs.node}, since {error.message}")
 
+    async def book_saved_card(self, start: Start) -> None:
+        """Give a job a GPU like the one on which its checkpoint was made, if it has a checkpoint."""
+        spec, running = start.spec, start.running
+        if self.origin_of(spec) is None or not (spec.resume or running.attempt > 1):
+            return
+        await start.wait_background()  # for the user's ticket
+        with self._giving_up(spec):
+            whose = self._saver.whose_job(spec)
+            found = await self._locate(whose, running, spec)
+            if found is None or not (label := await self._verify(found[1], whose)).size_bytes:
+                return
+            if kind := (await self._read_head(found[0], label, label.id)).card_kind:
+                self._saver.cards.book(running, kind)
+
     async def _locate(self, whose: Whose, running: RunningAttempt, spec: JobSpec) -> tuple[CheckpointStore, bytes] | None:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
         if spec.anew:

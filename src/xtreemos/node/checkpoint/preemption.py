@@ -116,7 +116,9 @@ class PreemptionOffers:
     def _is_free(self, running: RunningAttempt) -> bool:
         """Tell whether a job runs, no other job here depends on it, and this node could restore it."""
         has_guests = any(one.into == running.job and one.exit is None for one in self._jobs.live.values())
-        is_active = running.state == "running" and running.exit is None and not (running.is_frozen or running.eviction)
+        is_active = (
+            running.state == "running" and running.exit is None and not (running.is_frozen or running.eviction or running.cards)
+        )
         return is_active and not (has_guests or self._jobs.ledger.is_driver(running) or self._saver.restore_trouble)
 
     async def _preempt(self, running: RunningAttempt, offer: _Offer, save_s: float) -> None:

@@ -19,6 +19,7 @@ from xtreemos.errors import UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation import filescope
+from xtreemos.foundation.gpus import CHECKPOINTS as GPU_CHECKPOINTS
 from xtreemos.foundation.identity.accounts import Account
 from xtreemos.foundation.util.async_tasks import run_to_end
 from xtreemos.names import check_checkpoint, check_node, checkpoint_id
@@ -41,6 +42,7 @@ from xtreemos.node.checkpoint.precopy.channel import Inlets
 from xtreemos.node.checkpoint.preemption import PreemptionOffers
 from xtreemos.node.checkpoint.store import part_name
 from xtreemos.node.component import Component
+from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running_attempt import IMAGE_FILE, RunningAttempt
@@ -76,6 +78,7 @@ class MoveService(JobHook, Component):
         show: software_choice.Show,
         has_files: bool,
         gate: Gate,
+        gpus: Gpus,
         is_to_preempt: Callable[[RunningAttempt], bool] = lambda _running: False,
         evicts: Callable[[], bool] = lambda: False,
         stays: Stays = lambda _running, _error: asyncio.sleep(0),
@@ -83,7 +86,7 @@ class MoveService(JobHook, Component):
     ) -> None:
         self._jobs = jobs
         self._has_files = has_files
-        self.saver = Checkpointer(jobs, cut_off, service_at)
+        self.saver = Checkpointer(jobs, cut_off, gpus, service_at)
         self.trust = Trust(jobs.paths, jobs.node, vos)
         self.leaving = MigrationSource(self.saver, vos, check_manager, quiet)
         self._support = support.Support(self.saver, self.leaving.pool)
@@ -105,6 +108,8 @@ class MoveService(JobHook, Component):
     def facts(self, vo: str) -> dict[str, Any]:
         """Return what this node says of itself in a VO about moves."""
         said = {"checkpoints": not self.saver.restore_trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
+        if not (self.saver.restore_trouble or self.saver.cards.trouble):
+            said[GPU_CHECKPOINTS] = True
         return said | {software_fingerprint.FACT: self.saver.captures.fingerprint.value, support.FACT: self._support.format}
 
     async def agent_starts_child(self, account: Account, call: ServerCall) -> Any:
@@ -135,6 +140,13 @@ class MoveService(JobHook, Component):
             await self._chains.look()
             await self._arriving.look()
             await asyncio.sleep(LOOK_S if self._jobs.live else IDLE_LOOK_S)
+
+    async def book_saved_card(self, start: Start) -> None:
+        """Give a job that is restored a GPU of the kind on which it was saved. Raises CannotRestore, NodeFull."""
+        if start.origin is not None and start.origin.arrives:
+            self._arriving.book_saved_card(start, start.origin)
+        else:
+            await self.checkpoints.book_saved_card(start)
 
     async def prepare(self, start: Start) -> None:
         if self.saver.has_tools:

@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 LIBRARIES: Final = DRIVER_FOLDERS["LD_LIBRARY_PATH"]
 TOOLS: Final = DRIVER_FOLDERS["PATH"]
 CDI_FOLDERS: Final = (Path("/run/cdi"), Path("/etc/cdi"))
-_TOOLS: Final = ("nvidia-smi", "nvidia-debugdump")
+CHECKPOINT_TOOL: Final = "cuda-checkpoint"
+_TOOLS: Final = ("nvidia-smi", "nvidia-debugdump", CHECKPOINT_TOOL)
 _TOP: Final = os.path.dirname(LIBRARIES)
 _COMPANIONS: Final = {
     "libnvidia-nvvm70.so.4": LIBRARIES,

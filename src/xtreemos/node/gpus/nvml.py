@@ -26,6 +26,7 @@ def _card(handle: object) -> dict[str, object]:
         "uuid": pynvml.nvmlDeviceGetUUID(handle),
         "model": pynvml.nvmlDeviceGetName(handle),
         "memory_bytes": memory.total if memory else 0,
+        "used_bytes": memory.used if memory else None,
         "minor": pynvml.nvmlDeviceGetMinorNumber(handle),  # the N of /dev/nvidiaN, which need not be the index
         "slot": f"{pci.domain:04x}:{pci.bus:02x}:{pci.device:02x}.0" if pci else "",
         "has_display": bool(_optional(pynvml.nvmlDeviceGetDisplayActive, handle, 0)),

@@ -36,6 +36,7 @@ class _NvmlCard(msgspec.Struct, frozen=True):
     minor: int
     slot: str
     has_display: bool
+    used_bytes: int | None = None
 
 
 class Nvml(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec, with_devices
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
-from xtreemos.node.gpus import driver, lending, linking, probe
+from xtreemos.node.gpus import driver, lending, linking, probe, tested
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.refusals import NodeFull
@@ -41,6 +41,7 @@ class Gpus(Component, JobHook):
         self._inventory = probe.Inventory()
         self._driver: tuple[Bind, ...] = ()
         self._lent: list[Card] = []
+        self._tested: dict[str, int] = {}
         self._seen: object = None
         self._probed_s = 0.0
         self._looking = asyncio.Lock()
@@ -50,6 +51,27 @@ class Gpus(Component, JobHook):
     def facts(self, vo: str) -> Mapping[str, Any]:  # noqa: ARG002  # the interface
         busy = sorted(self._ledger.busy_cards().intersection(card.uuid for card in self._lent)) if self._lent else []
         return {"gpus": len(self._lent), gpus.CARDS: [card.as_fact() for card in self._lent], gpus.BUSY: busy}
+
+    def card(self, uuid: str) -> Card | None:
+        """Return a card of this machine, lent or not."""
+        return next((card for card in self._inventory.cards if card.uuid == uuid), None)
+
+    def lends(self, kind: str) -> bool:
+        """Tell whether the owner lends a card of this `Card.kind`."""
+        return any(card.kind == kind for card in self._lent)
+
+    @property
+    def is_tested(self) -> bool:
+        """Whether cards are lent, and the self-test of checkpoints has passed for all of them."""
+        return bool(self._lent) and all(card.kind in self._tested for card in self._lent)
+
+    def managed_bytes(self, card: Card) -> int:
+        """Return the `suspension.unified_bytes` from which a process on a card counts as using managed memory."""
+        return self._tested.get(card.kind, 0)
+
+    async def used_bytes(self, uuid: str) -> int | None:
+        """Return how much memory of an NVIDIA card is in use now; None if NVML does not say."""
+        return next((one.used_bytes for one in (await asyncio.to_thread(probe.ask_nvml)).cards if one.uuid == uuid), None)
 
     async def startup(self) -> None:
         self._first = asyncio.create_task(self._look())
@@ -72,6 +94,7 @@ class Gpus(Component, JobHook):
                     self._seen = seen
                 cards = self._inventory.cards
                 self._lent = lending.lent(cards, usable_settings(self._paths).gpus) if cards else []
+                self._tested = tested.read(self._paths) if cards else {}
             except (OSError, XosError) as error:
                 log.warning("cannot tell which GPUs are lent: %s", error)
 

@@ -185,6 +185,13 @@ class Ledger:
             raise NodeFull(f"node {self._node} has {len(chosen)} free GPUs that fit", "wait, or ask for another node")
         return tuple(card.uuid for card in chosen)
 
+    def rebook_card(self, running: RunningAttempt, kind: str) -> None:
+        """Give an attempt that has one card, and no sandbox yet, a card of this `Card.kind`. Raises NodeFull."""
+        busy = self.busy_cards().difference(running.cards)
+        if not (free := [card.uuid for card in self._cards() if card.kind == kind and card.uuid not in busy]):
+            raise NodeFull(f"node {self._node} has no free GPU of the kind on which the job was saved: {kind}", "try again later")
+        running.take_cards(running.cards if running.cards[0] in free else (free[0],))
+
     def set_shares(self, shares: Mapping[str, float]) -> None:
         """Take the owner's shares between VOs."""
         self._shares = shares

@@ -124,6 +124,7 @@ class LocalJobs:
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
         self.jobd_precopies = False
+        self.jobd_executes = False
         self.jobd_restores = False
         """Whether it restores them without root."""
         self.jobd_suspends = False
@@ -214,6 +215,7 @@ class LocalJobs:
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
         self.jobd_fences, self.jobd_lingers = bool(hello.get("fences")), bool(hello.get("lingers"))
         self.jobd_precopies, self.jobd_extends = bool(hello.get("precopies")), bool(hello.get("extends"))
+        self.jobd_executes = bool(hello.get("executes"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         adopted = [self._adopt(running_of(row, *key, self._adopt_net)) for key, row in known.items() if row["job"] not in own]
         for running in [one for one in started if self.live.get(one.key) is one]:

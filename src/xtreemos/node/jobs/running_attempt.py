@@ -377,6 +377,10 @@ class RunningAttempt:
         self.why = self.why or why
         return f"{self.key} of {self.user} has to end: {self.why}"
 
+    def take_cards(self, cards: tuple[str, ...]) -> None:
+        """Set `cards`, before the attempt has a sandbox."""
+        self.cards = cards
+
     def evict(self, why: str) -> None:
         """Set `eviction`, unless the attempt has to end for another reason, or its user has just killed it."""
         is_killed = self.killed_s is not None and boot_clock_s() - self.killed_s < DYING_S

@@ -108,7 +108,9 @@ def test_only_failures_that_have_paused_the_job_make_the_next_try_later():
 def test_a_job_is_not_saved_over_lost_or_unsent_data(monkeypatch, lost, settled, why):
     monkeypatch.setattr(dump_restore, "ask_mount", mock.AsyncMock(return_value={"lost": lost, "settled": settled}))
     with pytest.raises(XosError, match=why):
-        asyncio.run(dump_restore.Checkpointer(mock.Mock(), contextlib.nullcontext).check_no_loss(mock.Mock(), wait_s=1))
+        asyncio.run(
+            dump_restore.Checkpointer(mock.Mock(), contextlib.nullcontext, mock.Mock()).check_no_loss(mock.Mock(), wait_s=1)
+        )
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,7 @@ from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
+from xtreemos.aem.definition.conflicts import with_retry_only
 from xtreemos.aem.definition.constraints import has_scoped_memory
 from xtreemos.aem.definition.defaults import is_batch, nodes_for_checkpoints, with_checkpoints, with_defaults
 from xtreemos.aem.definition.model import JobDefinition
@@ -185,7 +186,10 @@ class AgentCore:
         if chosen.output and chosen.output.startswith("~/"):
             chosen = dataclasses.replace(chosen, output=f"/home/{unix_name(other_user or self.user, self.vo)}{chosen.output[1:]}")
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
-        return await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
+        chosen = await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
+        if chosen.keep_s is not None and chosen.gpu_count and not chosen.resume and not await self._count_nodes(chosen, standing):
+            return with_retry_only(chosen, "no node that is up can both run this job and checkpoint its GPU")
+        return chosen
 
     async def with_default_checkpoints(self, chosen: JobDefinition) -> JobDefinition:
         """Give a long batch job the periodic checkpoints of its user's defaults, or a `remark` that says why it cannot have them."""

@@ -36,6 +36,7 @@ from xtreemos.foundation.namelists import first_names
 from xtreemos.foundation.network import address_ranges, netsockets
 from xtreemos.foundation.values import outage_errnos
 from xtreemos.node.checkpoint.image import (
+    card_state,
     downgrade,
     dump_notes,
     job_addresses,
@@ -58,6 +59,8 @@ from xtreemos.node.checkpoint.rollback.open_files import OtherLinks
 from xtreemos.node.checkpoint.rollback.restore_points import RestorePoints
 from xtreemos.node.folders.model import misfit as folders_misfit
 from xtreemos.node.folders.store import noted as noted_folders
+from xtreemos.node.gpus import suspension
+from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
@@ -70,7 +73,7 @@ from xtreemos.node.volumes.checkpoint_volume import ShelfAway, Whose, ask_mount
 
 TMP_NAME = "tmp.tar"
 AGENT_SOCKET = "ghost.sock"
-COMPANIONS = (notices.FILE, last_checkpoint.FILE)
+COMPANIONS = (notices.FILE, last_checkpoint.FILE, suspension.FILE)
 """Files of an attempt's folder that go with the job."""
 CONTAINERS = "proc setting for containers"
 """Among the `places` of a job that may run containers, so that nodes of earlier releases refuse the job, too."""
@@ -130,13 +133,14 @@ class CutOff(Protocol):
 class Checkpointer:
     """Dumps and restores the jobs of one node, for both checkpoints and migrations."""
 
-    def __init__(self, jobs: LocalJobs, cut_off: CutOff, service_at: Callable[[str, str], str] = lambda _vo, _address: "") -> None:
+    def __init__(self, jobs: LocalJobs, cut_off: CutOff, gpus: Gpus, service_at: Callable[[str, str], str] = lambda _vo, _address: "") -> None:
         """`service_at`: see `Reaching.name_at`."""
         self.jobs = jobs
         self._service_at = service_at
         self._cut_off = cut_off
         self.moments = RestorePoints(jobs.paths)
         self.captures = Captures(jobs)
+        self.cards = card_state.CardStates(jobs, gpus)
         self.tmp_watches = TmpWatches(jobs)
         self._locks = Locks(jobs.paths)
         self._bookings = space_check.Bookings(jobs.node)
@@ -230,13 +234,15 @@ class Checkpointer:
         )
         return [one.text if one is not None else "" for one in found]
 
-    def _obstacle(self, running: RunningAttempt, *, drop: bool, look: bool = True, is_optional: bool = False) -> Obstacle | None:
+    def _obstacle(
+        self, running: RunningAttempt, *, drop: bool, look: bool = True, is_optional: bool = False, is_dumped: bool = False
+    ) -> Obstacle | None:
         if self.trouble:
             return Obstacle(Kind.OTHER, f"node {self.jobs.node} cannot save programs: {self.trouble}")
         if running.array:
             return Obstacle(Kind.SHARED, "shares its sandbox with other tasks of its array")
-        if running.cards:
-            return Obstacle(Kind.GPU, "holds a GPU")
+        if running.cards and (why := self.cards.obstacle(running, is_optional=is_optional)):
+            return Obstacle(Kind.GPU, why)
         if running.has_display:
             return Obstacle(Kind.OTHER, "has its user's display")
         if running.into:
@@ -251,7 +257,8 @@ class Checkpointer:
             if self._is_in_image(running) and bundle.has_preload(self.jobs.bundle_of(running)):
                 return Obstacle(Kind.OTHER, bundle.PRELOADS)
         if running.part is None:
-            found = obstacles.obstacle(self.pids(running), drop_connections=drop, is_optional=is_optional)
+            may_hold_gpu = bool(running.cards) and not is_dumped
+            found = obstacles.obstacle(self.pids(running), drop_connections=drop, is_optional=is_optional, may_hold_gpu=may_hold_gpu)
         else:  # CRIU drops all connections or none
             ranges = layout.ranges_of(running.part, self.jobs.ranges)
             found = obstacles.obstacle(self.pids(running), inside=layout.addresses_begin(ranges))
@@ -269,9 +276,9 @@ class Checkpointer:
             return found._replace(text="serves a connection from outside the job")
         return found
 
-    async def check(self, running: RunningAttempt, *, drop: bool) -> None:
-        """Raise CannotMove or Unsettled if something is known to be in the way."""
-        if (found := await thread_pools.locally(self._obstacle, running, drop=drop)) is None:
+    async def check(self, running: RunningAttempt, *, drop: bool, is_dumped: bool = False) -> None:
+        """Raise CannotMove or Unsettled if something is known to be in the way. A job that `is_dumped` must have released its GPU."""
+        if (found := await thread_pools.locally(self._obstacle, running, drop=drop, is_dumped=is_dumped)) is None:
             return
         if found.kind is Kind.UNSETTLED:
             raise Unsettled(found.text, "try again")
@@ -354,7 +361,7 @@ class Checkpointer:
             spec=spec, sid=running.sid, uid=uid, places=self._places(running), ranges=self.jobs.ranges,
             machine=replace(machine, os=software_choice.IN_IMAGE) if spec.image or captured else machine,
             software=None if spec.image else captured or self.captures.stored(running), init_protocol=node_programs.PROTOCOL,
-            folders=noted_folders(self.jobs.paths.jobs / running.key),
+            folders=noted_folders(self.jobs.paths.jobs / running.key), card_kind=card.kind if (card := self.cards.card_of(running)) else "",
         )  # fmt: skip
 
     async def measured(
@@ -378,7 +385,8 @@ class Checkpointer:
         about = replace(about, requirements=await self.requirements(running, spec))
         if about.folders and not is_checkpoint:
             await thread_pools.locally(owner_folders.check_no_lock, self.pids(running), about.folders)
-        dumped = await thread_pools.locally(space_check.memory_in_image, self.pids(running))
+        of_card = await self.cards.bytes_to_copy(running)
+        dumped = await thread_pools.locally(space_check.memory_in_image, self.pids(running)) + of_card
         space = min(volume_bytes, self.spare_bytes(is_alone=True) + min(dumped, precopy_bytes)), dumped
         job = self._tmp_job(running) | {"keeps_running": is_checkpoint and not stops}
         survey = await thread_pools.for_user(about.uid, self._survey_tmp, running, about.uid, job, space)
@@ -386,10 +394,11 @@ class Checkpointer:
             raise CannotMove(f"may need {survey.named}, which would stay behind")
         about, tmp = replace(about, largest_tmp=survey.largest, left_in_tmp=survey.named), survey.size_bytes
         with space_check.naming(survey.largest):
-            self._book(running, max(0, dumped - precopy_bytes) + tmp, space_check.DAEMONS_BYTES if is_checkpoint else 0, is_saving=True)
+            memory_bytes = of_card + (space_check.DAEMONS_BYTES if is_checkpoint else 0)
+            self._book(running, max(0, dumped - precopy_bytes) + tmp, memory_bytes, is_saving=True)
         self._leave_out(running, survey, is_checkpoint=is_checkpoint)
         output = space_check.bytes_in(folder.with_name("spool"))
-        return replace(about, expected_bytes=dumped + tmp + output, memory_bytes=min(dumped, self.jobs.usage(running).memory_bytes))
+        return replace(about, expected_bytes=dumped + tmp + output, memory_bytes=min(dumped, self.jobs.usage(running).memory_bytes + of_card))
 
     def _tmp_job(self, running: RunningAttempt) -> dict[str, Any]:
         """Return the arguments of `Packer` that describe a job, but for its open files."""
@@ -482,7 +491,7 @@ class Checkpointer:
     def _places(self, running: RunningAttempt) -> frozenset[str]:
         """Return the mounts that a restore needs."""
         config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
-        mounts = software_choice.places_of(config)
+        mounts = software_choice.places_of(config) | ({card_state.PLACE} if running.cards else set())
         return mounts if config["linux"]["readonlyPaths"] else mounts | {CONTAINERS}
 
     @contextlib.asynccontextmanager
@@ -505,7 +514,11 @@ class Checkpointer:
             folder.mkdir(mode=0o700)
         except FileNotFoundError as error:
             raise NotSaved(f"job {running.job} {GONE_MEANWHILE}") from error
-        async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held:
+        async with (
+            self.cards.suspended(running),
+            self._cut_off(running),
+            self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held,
+        ):
             yield held
 
     @contextlib.asynccontextmanager
@@ -529,9 +542,9 @@ class Checkpointer:
                     raise
                 if NO_SPACE in error.message:
                     raise space_check.overrun(about.expected_bytes, self.jobs.node) from error
-                await self.check(running, drop=about.spec.drop_connections)  # our words are plainer than CRIU's
+                await self.check(running, drop=about.spec.drop_connections, is_dumped=True)  # our words are plainer than CRIU's
                 raise NotSaved(error.message) from error
-            await self.check(running, drop=about.spec.drop_connections)
+            await self.check(running, drop=about.spec.drop_connections, is_dumped=True)
             about = await self._with_addresses(running, about)
             downgrade.check_addresses(about, target)
             await self.check_no_loss(running, wait_s=DELIVERY_S)
@@ -646,6 +659,7 @@ class Checkpointer:
         if image.init_protocol > node_programs.PROTOCOL:
             raise CannotRestore("the job was started by a newer version of XtreemOS", "upgrade this node", is_lasting=True)
         why = fitness.misfit(machine, here.machine) or folders_misfit(image.folders, here.folders)
+        why = why or ("" if image.card_kind == here.card_kind else f"the job was saved with {image.card_kind or 'no GPU'}")
         why = why or address_ranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if not why and "/tmp" in lacking:  # noqa: S108
             why = "it does not keep /tmp as the job had it, in memory or on a disk"

@@ -165,6 +165,8 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     """For messages: the entries of the shared /tmp that were left out."""
     addresses: EarlierAddresses = NONE
     """Releases before 0.6 record none."""
+    card_kind: Annotated[str, msgspec.Meta(max_length=200)] = ""
+    """The `Card.kind` of the job's GPU, if it has one."""
 
     @property
     def size_bytes(self) -> int:

@@ -152,7 +152,13 @@ class TmpWatches:
                 self.of(running).has_relatives |= is_sibling
 
     def _begin_when_started(self, running: RunningAttempt, blind_from_at: float) -> None:
-        is_never_saved = running.array or running.cards or running.has_display or running.into or running.own_streams
+        is_never_saved = (
+            running.array
+            or (running.cards and running.keep_s is None)
+            or running.has_display
+            or running.into
+            or running.own_streams
+        )
         if is_never_saved or running.exit is not None or self._jobs.live.get(running.key) is not running:
             return
         if running.started.is_set():

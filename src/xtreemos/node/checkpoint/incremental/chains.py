@@ -111,7 +111,7 @@ class Chains:
 
     async def _sizes(self, running: RunningAttempt, place: CheckpointStore, *, repeated_bytes_min: int = 0) -> Sizes:
         """A job that is too large for a plain checkpoint gets layers even if only some nodes can restore them."""
-        is_able = self._nodes.format and not support.obstacle()
+        is_able = self._nodes.format and not (support.obstacle() or running.cards)  # the pager would miss the state of a GPU
         areas = await thread_pools.locally(pager.carried, self._saver.pids(running)) if is_able else []
         size, plain_bytes = sum(one.proportional_bytes for one in areas), sum(one.used_bytes for one in areas)
         if not size or plain_bytes - size < repeated_bytes_min:

@@ -26,7 +26,7 @@ from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation import releases
+from xtreemos.foundation import gpus, releases
 from xtreemos.foundation.ipc.frames import CHUNK_BYTES
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.images import model as images
@@ -234,7 +234,10 @@ class MigrationSource:
     async def _choose(self, pool: NodePool, running: RunningAttempt, spec: JobSpec) -> list[str]:
         request, found = Request.of(spec), await self.others(pool, spec.where, Need.of(Request.of(spec)))
         reasons = {one.node: f"it {refusal.reason}" for one in found if (refusal := fits(request, one.state())) is not None}
+        card = self._saver.cards.card_of(running)
         for one in found:
+            if card and not gpus.has_free(one.facts, card.kind):
+                reasons.setdefault(one.node, f"it has no free {card.kind}")
             if not one.free:  # it may be paused, and a lent slot is no reason to move there
                 reasons.setdefault(one.node, "it has no free job slot")
         if len(reasons) == len(found):
@@ -251,7 +254,8 @@ class MigrationSource:
 
     async def _move_to(self, pool: NodePool, node: str, move: _Move) -> dict[str, Any]:
         running = move.running
-        if self._saver.jobs.jobd_precopies and (size := await thread_pools.locally(pager.gain_bytes, self._saver.pids(running))):
+        may_precopy = self._saver.jobs.jobd_precopies and not running.cards  # the state of a GPU reaches the memory only in the pause
+        if may_precopy and (size := await thread_pools.locally(pager.gain_bytes, self._saver.pids(running))):
             try:
                 return await self._transfer(pool, node, move, Offer(FORMAT, size))
             except PrecopyFailed as error:

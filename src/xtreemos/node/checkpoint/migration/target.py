@@ -72,8 +72,8 @@ class MigrationTarget:
         self._trust = trust
         self._saver = saver
         self._jobs = saver.jobs
-        self._captures: dict[Origin, Software | None] = {}
-        """Of the copies that are being made."""
+        self._needs: dict[Origin, tuple[Software | None, str]] = {}
+        """The capture and the kind of GPU of each copy that is being made."""
         self._beside = Tasks()
 
     async def take(self, call: ServerCall) -> Any:
@@ -98,8 +98,8 @@ class MigrationTarget:
         restoring, captured = asyncio.Event(), await self._capture_for(about, is_offered=bool(call.params.get("captures")))
         origin = Origin(lambda running: self._received(running, call, about, restoring), word)
         copying = asyncio.ensure_future(self._jobs.start(about.spec, attempt=attempt, sid=about.sid, origin=origin))
-        self._captures[origin] = captured
-        copying.add_done_callback(lambda _copying: self._captures.pop(origin))
+        self._needs[origin] = captured, about.card_kind
+        copying.add_done_callback(lambda _copying: self._needs.pop(origin))
         try:
             await asyncio.shield(copying)
         except asyncio.CancelledError:
@@ -137,7 +137,11 @@ class MigrationTarget:
 
     async def furnish(self, start: Start, origin: Origin) -> None:
         """Give the copy of a job the capture that `take` has chosen for it."""
-        await software_choice.furnish(self._show, self._captures[origin], start)
+        await software_choice.furnish(self._show, self._needs[origin][0], start)
+
+    def book_saved_card(self, start: Start, origin: Origin) -> None:
+        """Give the copy of a job a GPU like the one that it has on the source."""
+        self._saver.cards.book(start.running, self._needs[origin][1])
 
     async def _capture_for(self, about: Image, *, is_offered: bool) -> Software | None:
         """Return the capture on which a job is to go on; None: on this node's own software, or on the job's `--image`.

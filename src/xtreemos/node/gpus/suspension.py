@@ -1,0 +1,161 @@
+"""Copies the GPU state of a job's processes into their own memory and back, with NVIDIA's `cuda-checkpoint`.
+
+    running --lock--> locked --checkpoint--> checkpointed --restore--> locked --unlock--> running
+
+A checkpointed process has no device file open, so CRIU can save it. Its threads run on, and wait in their next CUDA call. The driver
+does not keep a process sound if `checkpoint` or `restore` fails. So a record on the disk names these steps before they begin, and a
+process is unlocked only after both have provably succeeded. The tool runs in the job's sandbox, so its output is the job's own claim.
+
+Source: the README of NVIDIA/cuda-checkpoint, and "CUDA Checkpointing" in the reference of the CUDA driver API.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from xtreemos.foundation.criu import obstacles
+from xtreemos.foundation.jobd.model import NotSaved
+from xtreemos.foundation.linux.proctree import pid_inside
+from xtreemos.foundation.util.atomic_files import write_atomically
+from xtreemos.node.gpus import driver
+from xtreemos.node.gpus.probe import PROGRAMS, UVM
+
+FILE: Final = "cuda-suspended"
+"""The record, in the attempt's folder. It is part of the job's image."""
+PROCESSES_MAX: Final = 64
+LOCK_S: Final = 30.0
+"""A process must finish the work that it has submitted to the card in this time."""
+ASK_S: Final = 150.0
+COPY_S: Final = 600.0
+RUNNING, LOCKED, CHECKPOINTED = "running", "locked", "checkpointed"
+_FAILED: Final = "failed"
+_ENV: Final = (f"PATH={driver.TOOLS}:{PROGRAMS}", f"LD_LIBRARY_PATH={driver.LIBRARIES}", "LC_ALL=C")
+
+Execute = Callable[[dict[str, Any]], Awaitable[Any]]
+"""Calls jobd's `exec` for the job, with these further parameters."""
+
+
+class _Record(msgspec.Struct, frozen=True):
+    """The processes that may not be `running`, by their numbers in the sandbox, and the card that they have used.
+
+    While a step can damage a process, `awaited` has that process and the state that proves the step's success.
+    """
+
+    uuid: Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,80}\Z")]
+    pids: Annotated[tuple[int, ...], msgspec.Meta(max_length=PROCESSES_MAX)]
+    awaited: tuple[int, str] | None = None
+    failure: str = ""
+
+
+def users_of_cards(pids: Iterable[int]) -> list[int]:
+    """Return those processes that have a GPU's device file open or mapped. It blocks."""
+    return [pid for pid in pids if any(map(obstacles.GPU.match, obstacles.open_files([pid])))]
+
+
+def unified_bytes(pid: int) -> int:
+    """Return how much of the unified memory driver a process has mapped: a little for each context, and all managed memory."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
+        areas = re.findall(rf"^(\w+)-(\w+) .* /dev/{UVM}$", Path(f"/proc/{pid}/maps").read_text(errors="replace"), re.MULTILINE)
+        return sum(int(end, 16) - int(start, 16) for start, end in areas)
+    return 0
+
+
+class Suspension:
+    """The GPU state of one attempt. `pids` returns the attempt's present processes."""
+
+    def __init__(self, folder: Path, execute: Execute, pids: Callable[[], Sequence[int]]) -> None:
+        self._path = folder / FILE
+        self._execute = execute
+        self._pids = pids
+
+    async def lock(self, uuid: str, pids: Sequence[int]) -> None:
+        """Block the CUDA calls of these processes. Call `restore` and `unlock` afterwards, whatever happens. Raises XosError."""
+        inner = tuple(filter(None, map(pid_inside, pids)))
+        if len(inner) > PROCESSES_MAX:
+            raise NotSaved(f"more than {PROCESSES_MAX} of its processes use the GPU")
+        for pid in inner:
+            try:
+                await self._state(pid)
+            except NotSaved as error:
+                hint = "start workers, such as those of a DataLoader, by `spawn` or `forkserver` in place of `fork`"
+                raise NotSaved(f"its process {pid} has the GPU open without CUDA of its own ({error.message}); {hint}") from error
+        self._write(record := _Record(uuid, inner))
+        for pid in inner:
+            try:
+                await self._act("lock", pid, "--timeout", f"{LOCK_S * 1000:.0f}")
+            except NotSaved as error:
+                if not self._exists(pid):  # a lock can crash the process
+                    self._write(replace(record, awaited=(pid, _FAILED), failure=error.message))
+                raise
+
+    async def checkpoint(self) -> None:
+        """Move the state of the locked processes into their memory. Raises XosError."""
+        record = self._read()
+        for pid in record.pids:
+            await self._risk(record, "checkpoint", pid, CHECKPOINTED)
+
+    async def restore(self, uuid: str) -> None:
+        """Put the state of all checkpointed processes on a card. Raises NotSaved if a process may be damaged, and jobd's errors."""
+        record = self._read()
+        if record.awaited and (record.failure or await self._state(record.awaited[0]) != record.awaited[1]):
+            raise NotSaved(record.failure or f"{driver.CHECKPOINT_TOOL} has not finished a step")
+        options = () if uuid == record.uuid else ("--device-map", f"{record.uuid}={uuid}")
+        for pid in filter(self._exists, record.pids):
+            if await self._state(pid) == CHECKPOINTED:
+                await self._risk(record, "restore", pid, LOCKED, *options)
+        self._write(replace(record, awaited=None))
+
+    async def unlock(self) -> None:
+        """Let the restored processes continue, and remove the record. Raises as `restore` does."""
+        for pid in filter(self._exists, self._read().pids):
+            try:
+                if await self._state(pid) != RUNNING:
+                    await self._act("unlock", pid)
+            except NotSaved:
+                if self._exists(pid):  # else it has ended since the unlock of an earlier process
+                    raise
+        self._path.unlink(missing_ok=True)
+
+    async def _risk(self, record: _Record, action: str, pid: int, result: str, *options: str) -> None:
+        self._write(replace(record, awaited=(pid, result)))
+        try:
+            await self._act(action, pid, *options, timeout_s=COPY_S)
+        except NotSaved as error:
+            self._write(replace(record, awaited=(pid, _FAILED), failure=error.message))
+            raise
+        self._write(replace(record, awaited=None))
+
+    def _exists(self, pid: int) -> bool:
+        return pid in map(pid_inside, self._pids())
+
+    async def _state(self, pid: int) -> str:
+        return await self._run("get-state", ["--get-state", "--pid", str(pid)], ASK_S)
+
+    async def _act(self, action: str, pid: int, *options: str, timeout_s: float = ASK_S) -> None:
+        await self._run(action, ["--action", action, "--pid", str(pid), *options], timeout_s)
+
+    async def _run(self, step: str, arguments: list[str], timeout_s: float) -> str:
+        result = await self._execute({"argv": [driver.CHECKPOINT_TOOL, *arguments], "env": _ENV, "timeout_s": timeout_s})
+        last = "".join(filter(str.isprintable, result["output"].strip().rpartition("\n")[2][:200]))
+        if result["code"] is None:
+            raise NotSaved(f"{driver.CHECKPOINT_TOOL} has not finished `{step}` within {timeout_s:g} s")
+        if result["code"]:
+            raise NotSaved(f"{driver.CHECKPOINT_TOOL} has failed at `{step}`: {last or 'it gave no reason'}")
+        return last
+
+    def _read(self) -> _Record:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=_Record)
+        except msgspec.DecodeError as error:
+            raise NotSaved("the record of its GPU state cannot be read") from error
+
+    def _write(self, record: _Record) -> None:
+        """The image has a hard link to the record, so the file is replaced, never changed."""
+        write_atomically(self._path, msgspec.json.encode(record))
