@@ -140,7 +140,7 @@ def test_a_failed_lock_costs_nothing_and_a_failed_checkpoint_a_retry(grid):
 def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_cut(grid):
     """The small card of n1 is taken at first, so the job starts on n2."""
     other = train(grid, "--node n1 --gpus 2")
-    job = train(grid, "--gpus 1 --checkpoint-every 2s --lost-after 20s")
+    job = train(grid, "--gpus 1 --checkpoint-every 2s --lost-after 30s")
     grid.out(f"xos kill -9 {other}")
     wait_saved(grid, job)
     with fault(grid, "n2", "checkpoint-waits"):

@@ -50,6 +50,7 @@ from xtreemos.aem.agent.runs.submission.outage import WAIT_S_MAX, OutageWait
 from xtreemos.aem.agent.runs.why import explaining, stalls
 from xtreemos.aem.definition import changes
 from xtreemos.aem.definition.amendment import Changes, restated
+from xtreemos.aem.definition.conflicts import remark_on
 from xtreemos.aem.definition.legacy import has_keep
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.definition.wrappers import NUMBER_VARIABLE
@@ -212,7 +213,7 @@ class JobsApi:
         numbers = numbers_in(spec.notes) if NUMBER_VARIABLE in spec.env_named else ()
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
         of_files = submitting.folder_warning(spec) or submitting.output_warning(copy.options if copy else options, spec)
-        for line in filter(None, (*of_nodes, of_files, options.remark, secrets, NOT_NUMBERED * wants_number(spec))):
+        for line in filter(None, (*of_nodes, of_files, remark_on(options, spec), secrets, NOT_NUMBERED * wants_number(spec))):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices, wait)).errors, numbers=numbers)
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from xtreemos.aem import redirect
 from xtreemos.aem.definition.model import JobDefinition
 from xtreemos.aem.definition.table import options_set
-from xtreemos.aem.jobspec import RETRY_MAX
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec
 from xtreemos.errors import UsageError
 
 # Besides flags, the tables name these circumstances. The last two are known only when the agent has resolved the names.
@@ -109,6 +109,7 @@ DEPENDENCIES: Final = (
     ),
     Dependency(("--json",), "--why", "--json is for the output of --why", "add --why, or put --json behind the program's name"),
 )
+NO_SAVING_NODE: Final = "no node that is up can both run this job and checkpoint its GPU"
 KEEP_AS_RETRY: Final = "so --checkpoint-every acts as --retry: the job starts anew if its node fails"
 
 
@@ -157,6 +158,13 @@ def settled(
     return with_retry_only(job, "a job with several GPUs cannot be checkpointed")
 
 
-def with_retry_only(job: JobDefinition, why: str) -> JobDefinition:
+def with_retry_only(job: JobDefinition, why: str = NO_SAVING_NODE) -> JobDefinition:
     """Return a job with GPUs that is retried in place of being checkpointed. A rollback would undo the files that it saves itself."""
-    return replace(job, keep_s=None, retry=job.retry or RETRY_MAX, remark=f"{why}, {KEEP_AS_RETRY}")
+    return replace(
+        job, keep_s=None, retry=job.retry or RETRY_MAX, remark="; ".join(filter(None, (job.remark, f"{why}, {KEEP_AS_RETRY}")))
+    )
+
+
+def remark_on(job: JobDefinition, spec: JobSpec) -> str:
+    """Return the remark of a definition that the agent has resolved and compiled to `spec`."""
+    return (with_retry_only(job) if job.gpu_count and job.keep_s is not None and spec.keep_s is None else job).remark

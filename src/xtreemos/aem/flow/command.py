@@ -24,6 +24,7 @@ from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import stat
 from xtreemos.aem.agent.commands.invocation import Invocation
 from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.definition.conflicts import remark_on
 from xtreemos.aem.detached_options import DetachedOptions, FlowStep, When
 from xtreemos.aem.flow import confined, disk, file, picture, plan, released, script, survey
 from xtreemos.aem.flow.copy import FlowCopy
@@ -307,8 +308,8 @@ class FlowCommand:
                     self._api.copier.check_folder(spec, self._caller)
                 if line := self._api.secrets_warning(spec, self._caller):
                     await self._call.warn(line)
-            if step.chosen.remark:
-                await self._call.warn(f"step {step.name}: {step.chosen.remark}")
+            if remark := remark_on(step.chosen, spec):
+                await self._call.warn(f"step {step.name}: {remark}")
             indexes, files = due[step.name], seen.files[step.name]
             await self._check(step, spec, files, indexes, tasks[step.name])
             for line in _old_output_warnings(step, files, indexes, tasks[step.name]):

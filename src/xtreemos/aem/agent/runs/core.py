@@ -56,7 +56,7 @@ from xtreemos.aem.agent.runs.submission.outage import OutageWait
 from xtreemos.aem.agent.runs.submission.within import entered
 from xtreemos.aem.agent.runs.why import stalls
 from xtreemos.aem.definition.compiler import within_volumes
-from xtreemos.aem.definition.conflicts import with_retry_only
+from xtreemos.aem.definition.conflicts import remark_on, with_retry_only
 from xtreemos.aem.definition.constraints import has_scoped_memory
 from xtreemos.aem.definition.defaults import is_batch, nodes_for_checkpoints, with_checkpoints, with_defaults
 from xtreemos.aem.definition.model import JobDefinition
@@ -188,7 +188,7 @@ class AgentCore:
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
         chosen = await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
         if chosen.keep_s is not None and chosen.gpu_count and not chosen.resume and not await self._count_nodes(chosen, standing):
-            return with_retry_only(chosen, "no node that is up can both run this job and checkpoint its GPU")
+            return with_retry_only(chosen)
         return chosen
 
     async def with_default_checkpoints(self, chosen: JobDefinition) -> JobDefinition:
@@ -248,7 +248,7 @@ class AgentCore:
         if self._numbers is not None:
             spec = await numbered(spec, self._numbers)
         of_cards, of_secrets = await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
-        lines = chosen.remark, of_cards, of_secrets, NOT_NUMBERED * wants_number(spec)
+        lines = remark_on(chosen, spec), of_cards, of_secrets, NOT_NUMBERED * wants_number(spec)
         remarks = [f"xos: {line}" for line in lines if line]
         if before is not None and (chosen.nodes or chosen.part):
             await before(spec, remarks.append)
