@@ -20,7 +20,7 @@ FOR_USERS = {
     "use/queue.md": 1400,
     "use/flows.md": 1200,
     "use/network.md": 1150,
-    "use/gpus.md": 850,
+    "use/gpus.md": 900,
     "use/images.md": 1000,
     "use/files.md": 1500,
     "use/laptop.md": 1300,

@@ -231,9 +231,7 @@ class Features:
             FileTimeouts(node.paths, node.vos),
             self.mapped,
             self.images,  # after the home, whose ticket opens the image
-            self.moves.saver.cards,
-            SameCard(self.moves.book_saved_card),
-            self.gpus,  # after the image, into which it puts the driver
+            *self._gpu_hooks(),  # after the image, into which they put the driver
             OwnerFolders(node, self._is_isolated),  # after the image, whose directories a folder may replace
             Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
@@ -252,6 +250,10 @@ class Features:
             *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
+
+    def _gpu_hooks(self) -> list[Component | JobHook]:
+        """A job that is restored gets its card before its sandbox is described."""
+        return [self.moves.saver.cards, SameCard(self.moves.book_saved_card), self.gpus]
 
     def _protection(self) -> Protection:
         config, jobs = self._node.config, self.jobs

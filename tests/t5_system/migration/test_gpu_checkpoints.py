@@ -20,7 +20,7 @@ pytestmark = [
 ]
 BACK_S = 150
 TRAINING = """\
-import ctypes, hashlib, os, sys, time
+import ctypes, hashlib, os, signal, sys, time
 cuda, weights, size = ctypes.CDLL("libcuda.so.1"), ctypes.c_uint64(), ctypes.c_size_t(32 << 15)
 def call(name, *arguments):
     assert getattr(cuda, name)(*arguments) == 0, name
@@ -30,6 +30,10 @@ if "managed" in sys.argv:
     call("cuMemAllocManaged", ctypes.byref(ctypes.c_void_p()), size, 1)
 if "fork" in sys.argv and not os.fork():
     time.sleep(1000)
+with open(os.environ["XOS_JOB"] + ".own", "a") as own:
+    print("began", file=own, flush=True)
+    os.fsync(own)
+signal.signal(signal.SIGUSR1, lambda *_: None)
 print("began", flush=True)
 expected = bytes(32)
 while not os.path.exists(os.environ["XOS_JOB"] + ".stop"):
@@ -109,12 +113,18 @@ def test_a_node_offers_checkpoints_only_after_its_self_test(grid):
 
 
 def test_a_training_migrates_to_a_card_of_its_own_kind(grid):
-    """The job takes any card, and the target would choose its small one."""
+    """The job takes any card, and the target would choose its small one. The second move fails after the original has ended."""
     small = train(grid, "--node n2 --gpus 1")
     job = train(grid, "--node n2 --gpus 1 --checkpoint-every 1h")
     assert "--checkpoint-every" in refusal(grid, f"xos migrate {small} n1")
     grid.out(f"xos migrate {job} n1", timeout_s=BACK_S)
-    assert finish(grid, job) == ["began", "intact on n1 nvidia1"]
+    assert grid.row(job)["node"] == "n1"
+    grid.out(f"xos kill -9 {small}")
+    with fault(grid, "n2", "restore"):
+        grid.out(f"xos migrate {job} n2", timeout_s=BACK_S)
+        until(lambda: grid.row(job)["attempt"] > 3, "the failed restore is followed by another attempt", BACK_S)
+    (began, intact) = finish(grid, job)
+    assert (began, intact.split()[::3]) == ("began", ["intact", "nvidia1"])
 
 
 def test_what_the_driver_cannot_save_is_refused_and_runs_on(grid):
@@ -138,8 +148,9 @@ def test_a_failed_lock_costs_nothing_and_a_failed_checkpoint_a_retry(grid):
 
 
 def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_cut(grid):
-    """The small card of n1 is taken at first, so the job starts on n2."""
+    """The cards of n1 are taken at first, so the jobs start on n2."""
     other = train(grid, "--node n1 --gpus 2")
+    unsaved = train(grid, "--gpus 1:model==large --checkpoint-every 2s --lost-after 30s", "managed")
     job = train(grid, "--gpus 1 --checkpoint-every 2s --lost-after 30s")
     grid.out(f"xos kill -9 {other}")
     wait_saved(grid, job)
@@ -147,6 +158,7 @@ def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_c
         until(
             lambda: not grid.sh("pgrep -f '^cuda-checkpoint --action checkpoint'", user=None, node="n2").returncode, "a checkpoint"
         )
+        grid.out(f"xos kill --all-processes -USR1 {job}")
         grid.out(f"kill -9 {grid.pid('n2', 'xosd')}", user=None, node="n2")
     before = until(lambda: grid.row(job).get("checkpoint_at"), "xosd is back")
     until(lambda: (grid.row(job).get("checkpoint_at") or 0) > before, "the job is saved again")
@@ -155,3 +167,5 @@ def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_c
     grid.lab("kill", "n2")
     assert finish(grid, job)[-1] == "intact on n1 nvidia0"
     assert b"the job resumes from the checkpoint" in grid.sh(f"xos logs {job}").stderr
+    assert finish(grid, unsaved)[-1] == "intact on n1 nvidia1"
+    assert grid.home("n1", f"{unsaved}.own").read_text() == "began\n" * 2, "a job that was never saved keeps its own files"

@@ -36,7 +36,7 @@ def pages() -> dict[str, str]:
         table(["option", "commands", "key of a flow", "with `--again`", "in an `#XOS` line"], accepted),
         "## Refused combinations",
         table(["a job with", "cannot have", "unless it has", "message"], refused),
-        "`--replicas` and `--standby` imply `--always`. With `--gpus`, `--checkpoint-every` acts as `--retry`.",
+        "`--replicas` and `--standby` imply `--always`. With several GPUs, or if no node checkpoints GPUs, `--checkpoint-every` acts as `--retry`.",
         "## Options that need another one",
         table(["option", "needs"], ([_flags(row.these), _flags([row.needs])] for row in conflicts.DEPENDENCIES)),
     )

@@ -30,7 +30,7 @@ def implied(job: JobDefinition, user: str, *, is_driver: bool = False) -> list[C
     """Return the constraints of a job besides its `--on`. `is_driver`: those of the driver of this parallel job."""
     found = {
         "--gpus": job.gpus and gpus.nodes_with(job.gpus, job.gpu_query),
-        "checkpoints of a GPU": job.gpu_count and (job.keep_s is not None or job.resume) and gpus.CHECKPOINTS,
+        "checkpoints of a GPU": job.gpu_count == 1 and (job.keep_s is not None or job.resume) and gpus.CHECKPOINTS,
         "--no-smt": job.no_smt and releases.query_for(releases.Feature.NO_SMT),  # also for a driver, which must know the option
         "--signal": job.warning and releases.query_for(releases.Feature.DEPARTURES),  # the same
         "--nodes": is_driver and f"trees and {parallel_fact(job.nodes)}",

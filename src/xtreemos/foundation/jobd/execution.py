@@ -1,4 +1,4 @@
-"""jobd's `exec` call: runs one short program in a job's sandbox, with the job's user, filters and limits.
+"""jobd's `exec` call: runs one short program in a job's sandbox, with the job's user, filters and control groups.
 
 The programs of one job run one after the other, also if their caller has gone. So the answer to a later call shows the effect of every
 earlier one. A program starts only while its job runs, and its timeout counts only that time, because a frozen job freezes the program too.
@@ -20,7 +20,7 @@ from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.job import Job
 from xtreemos.foundation.jobd.loop import Loop
-from xtreemos.foundation.jobd.model import NoSuchJob, StartFailed, State
+from xtreemos.foundation.jobd.model import EXEC_PID_NAME, NoSuchJob, StartFailed, State
 from xtreemos.foundation.linux.cgroups import Cgroups
 
 LOOK_S = 0.02
@@ -50,7 +50,7 @@ class Execution:
         self._wanted = wanted
         self._connection, self._channel = line
         self._left_s = wanted.timeout_s
-        self._pid_file = job.folder / "exec.pid"
+        self._pid_file = job.folder / EXEC_PID_NAME
         self._is_wanted = True
         self._is_over = False
 
@@ -78,7 +78,6 @@ class Execution:
         output, writer = os.pipe2(os.O_CLOEXEC)
         nothing, closed = os.pipe2(os.O_CLOEXEC)  # crun changes the owner of its streams, so it must not get /dev/null
         try:
-            self._pid_file.unlink(missing_ok=True)
             argv = self._runtime.exec_argv(self._job.request, self._write_process(), self._pid_file, self._job.group.join_folders)
             child = self._runtime.spawn(argv, [nothing, writer, writer])
         except (OSError, XosError) as error:
@@ -107,15 +106,14 @@ class Execution:
         if self._left_s > 0:
             self._loop.call_later(TICK_S, lambda: self._tick(child))
             return
-        with contextlib.suppress(
-            FileNotFoundError, ValueError, ProcessLookupError
-        ):  # the program has not started, or has just ended
-            if (pid := int(self._pid_file.read_text())) in self._cgroups.pids(self._job.group):
+        with contextlib.suppress(ProcessLookupError):  # the program has just ended
+            if (pid := self._job.executed()) in self._cgroups.pids(self._job.group):
                 os.kill(pid, signal.SIGKILL)
         os.kill(child, signal.SIGKILL)
 
     def _on_ended(self, status: int, output: int, done: Callable[[], None]) -> None:
         self._is_over = True
+        self._pid_file.unlink(missing_ok=True)
         done()
         os.set_blocking(output, False)
         with open(output, "rb", buffering=0) as pipe:

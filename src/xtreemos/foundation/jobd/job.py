@@ -67,6 +67,7 @@ from xtreemos.foundation.jobd.machine import (
     Waited,
 )
 from xtreemos.foundation.jobd.model import (
+    EXEC_PID_NAME,
     FIFO_NAME,
     SAVED_BYTES_MAX,
     SAVED_NAME,
@@ -578,7 +579,19 @@ class Job:
         """Send a signal to the whole tree but init; KILL ends the container of an array, which without tasks is init alone."""
         if self.tasks and number == signals.SIGKILL:
             self.tasks.close()
-        each(self._pids, lambda pid: os.kill(pid, number), spared=self.pid)
+        each(self._pids if number == signals.SIGKILL else self._own_pids, lambda pid: os.kill(pid, number), spared=self.pid)
+
+    def executed(self) -> int:
+        """Return the program that an `exec` call runs in the sandbox; 0 if there is none."""
+        try:
+            return int((self.folder / EXEC_PID_NAME).read_text() or 0)
+        except FileNotFoundError:
+            return 0
+
+    def _own_pids(self) -> list[int]:
+        """A signal that the job handles must not end an executed program."""
+        pids, executed = self._pids(), self.executed()
+        return [pid for pid in pids if pid != executed]
 
     def _pids(self) -> list[int]:
         return [] if self.ended else self._cgroups.pids(self.group)  # a spare sandbox may have its next job

@@ -23,6 +23,7 @@ FDS_FROM = 3  # stdio=fds: the caller's descriptors come as 3, 4, 5; crun would 
 PARK_NAME = "park"  # beside it: the socket at which the init of a spare sandbox waits
 SPARES = "spares"  # in RUN: their folders
 ORDER_BYTES_MAX = 128 * 1024
+EXEC_PID_NAME = "exec.pid"  # in a job's folder, while an `exec` call runs a program
 SAVED_NAME = "jobd.saved"  # among CRIU's images: `Saved` as MessagePack
 RESTORE_CONFIG = "restore.json"  # in the bundle: see `criu.bundle`
 RESTORE_FOLDER = "/run/xos/restore"  # in the sandbox, during a restore

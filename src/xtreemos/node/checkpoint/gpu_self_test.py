@@ -33,6 +33,7 @@ from xtreemos.node.gpus.suspension import Suspension
 DRIVER_LEAST: Final = 580
 """The first driver that restores a process on another card."""
 STEP_S: Final = 300.0
+_PERSISTENCE: Final = "the driver may need its persistence mode: nvidia-smi -pm 1"
 _COST: Final = "this node checkpoints no job with a GPU"
 
 
@@ -42,7 +43,7 @@ class _Test:
     def __init__(self, jobd: trial.TrialJobd, source: Card, target: Card) -> None:
         self._jobd = jobd
         self._source, self._target = source, target
-        self._job, self._init = "", 0
+        self._job, self._init, self._card = "", 0, source
         self._images = jobd.folder / "images"
         self.managed_bytes = 0
 
@@ -56,11 +57,13 @@ class _Test:
         python, prefix = os.path.realpath(sys.executable), os.path.realpath(sys.base_prefix)
         program = Path(__file__).with_name("gpu_self_test_program.py").read_text()
         spec = sandbox.with_devices(self._jobd.sandbox(job, (python, "-ISc", program)), probe.devices_of([card]))
+        spec = dataclasses.replace(spec, env=(*spec.env, ("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_DEVICE_ORDER", "PCI_BUS_ID")))
         if not f"{prefix}/".startswith(tuple(f"{folder}/" for folder in spec.system.folders)):
             spec = dataclasses.replace(spec, work=(sandbox.Bind(prefix, writable=False),))
         place = self._jobd.write_bundle(job, spec)
         if more:
             bundle.write_restore_config(place, self._images, drop_connections=False)
+        self._card = card
         await self._jobd.peer.call(method, {"job": job, "bundle": str(place), **more})
         self._job, self._init = job, next(row["pid"] for row in await self._jobd.peer.call("list") if row["job"] == job)
 
@@ -82,7 +85,7 @@ class _Test:
     async def lock(self) -> str:
         if not (pids := suspension.users_of_cards(self._pids())):
             raise OSError("the program has no device file of the card open")
-        await self._suspension().lock(self._source.uuid, pids)
+        await self._suspension().lock(self._card.uuid, pids)
         return "its CUDA calls are blocked"
 
     async def checkpoint(self) -> str:
@@ -92,11 +95,15 @@ class _Test:
         return "it has released the card"
 
     async def save(self) -> str:
-        self._images.mkdir()
-        call = self._jobd.peer.open("hold", {"job": self._job, "images": str(self._images), "uid": LAST_GRID_UID})
-        await call.receive()
-        call.send_event({"type": "leave", "to": {"node": "trial"}})
-        await call.result()
+        """The first save ends the program, as a migration does. After the second one, it continues in place."""
+        is_first = not self._images.exists()
+        (images := self._images if is_first else self._images.with_name("second")).mkdir()
+        call = self._jobd.peer.open("hold", {"job": self._job, "images": str(images), "uid": LAST_GRID_UID})
+        with contextlib.closing(call):
+            await call.receive()
+            if is_first:
+                call.send_event({"type": "leave", "to": {"node": "trial"}})
+                await call.result()
         return "CRIU has saved the program"
 
     async def restore(self) -> str:
@@ -104,9 +111,15 @@ class _Test:
         await self._jobd.peer.call("go", {"job": self._job})
         return "CRIU has restored it in another sandbox"
 
+    async def move(self) -> str:
+        await self._suspension().restore(self._target.uuid, always_maps=True)
+        if self._target == self._source:
+            return "its state is back; no second card of this kind is free to test a move"
+        return f"its state is on {self._target.uuid}"
+
     async def resume(self) -> str:
         await self._suspension().restore(self._target.uuid)
-        return f"its state is on {self._target.uuid}"
+        return "its state is back on its card"
 
     async def unlock(self) -> str:
         await self._suspension().unlock()
@@ -128,24 +141,16 @@ class _Test:
 
 async def _run(source: Card, target: Card, jobd: trial.TrialJobd) -> tuple[list[Check], int | None]:
     test, rows = _Test(jobd, source, target), []
-    for step in (
-        test.start,
-        test.lock,
-        test.checkpoint,
-        test.save,
-        test.restore,
-        test.resume,
-        test.unlock,
-        test.compare,
-        test.managed,
-    ):
+    saving = test.lock, test.checkpoint, test.save
+    migration, checkpoint = (*saving, test.restore, test.move, test.unlock), (*saving, test.resume, test.unlock)
+    for step in test.start, *migration, *checkpoint, test.compare, test.managed:
         began_s = time.monotonic()
         try:
             async with asyncio.timeout(STEP_S):
                 rows.append(ok(step.__name__, f"{await step()} ({time.monotonic() - began_s:.1f} s)"))
         except (XosError, OSError) as error:
             why = f"it has not finished within {STEP_S:g} s" if isinstance(error, TimeoutError) else str(error)
-            return [*rows, Check(step.__name__, "fail", why, _COST)], None
+            return [*rows, Check(step.__name__, "fail", why, _COST, _PERSISTENCE * (step in (test.move, test.resume)))], None
     return rows, test.managed_bytes
 
 
@@ -181,7 +186,8 @@ def _test_kind(paths: NodePaths, cards: Sequence[Card]) -> list[Check]:
             rows, managed_bytes = trial.with_jobd(functools.partial(_run, free[0], free[-1]))
         except (XosError, OSError) as error:
             rows, managed_bytes = [Check("start", "fail", str(error), _COST, "see `xos doctor`")], None
-    tested.note(paths, free[0], managed_bytes)
+    if rows[0].name != "start" or rows[0].state == "ok":  # a card that its owner has filled disproves no earlier test
+        tested.note(paths, free[0], managed_bytes)
     return rows
 
 

@@ -457,7 +457,7 @@ class Checkpoints:
         async with self._saver.turn(running):
             if spec.anew:
                 await self._discard(whose, running, spec)
-            elif found is None and spec.keep_s is not None and _has_had_record(spec):
+            elif found is None and spec.keep_s is not None and _has_had_record(spec) and not spec.gpu_count:
                 raise _gone(spec)
             if found is None:
                 await self._begin(whose, running, spec)
@@ -548,8 +548,11 @@ class Checkpoints:
             running.note_rollback()
 
     async def _begin_anew(self, whose: Whose, running: RunningAttempt, spec: JobSpec) -> None:
-        """Record the files of now, to which a job returns if it is lost before its first save. One with `--always` takes them as they are."""
-        if not spec.always:
+        """Record the files of now, to which a job returns if it is lost before its first save.
+
+        One with `--always` takes them as they are. So does one with a GPU, whose saves may all be refused while it saves its own state.
+        """
+        if not (spec.always or spec.gpu_count):
             name = spec.baseline or spec.job
             began = await self._saver.moments.take(whose, running.container, None, name=name)
             await self.store(await self.shelf(whose), running, name, replace(self._saver.describe(running, spec), moment=began))

@@ -88,7 +88,7 @@ class MoveService(JobHook, Component):
         self._has_files = has_files
         self.saver = Checkpointer(jobs, cut_off, gpus, service_at)
         self.trust = Trust(jobs.paths, jobs.node, vos)
-        self.leaving = MigrationSource(self.saver, vos, check_manager, quiet)
+        self.leaving = MigrationSource(self.saver, vos, check_manager, quiet, lambda running: self.checkpoints.save(running, running.job))
         self._support = support.Support(self.saver, self.leaving.pool)
         self._chains = Chains(self.saver, self._support)
         self.checkpoints = Checkpoints(

@@ -35,6 +35,7 @@ LOCK_S: Final = 30.0
 ASK_S: Final = 150.0
 COPY_S: Final = 600.0
 RUNNING, LOCKED, CHECKPOINTED = "running", "locked", "checkpointed"
+_RECORD_BYTES_MAX: Final = 4096
 _FAILED: Final = "failed"
 _ENV: Final = (f"PATH={driver.TOOLS}:{PROGRAMS}", f"LD_LIBRARY_PATH={driver.LIBRARIES}", "LC_ALL=C")
 
@@ -51,7 +52,7 @@ class _Record(msgspec.Struct, frozen=True):
     uuid: Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,80}\Z")]
     pids: Annotated[tuple[int, ...], msgspec.Meta(max_length=PROCESSES_MAX)]
     awaited: tuple[int, str] | None = None
-    failure: str = ""
+    failure: Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f-\x9f]{0,400}\Z")] = ""
 
 
 def users_of_cards(pids: Iterable[int]) -> list[int]:
@@ -84,8 +85,8 @@ class Suspension:
             try:
                 await self._state(pid)
             except NotSaved as error:
-                hint = "start workers, such as those of a DataLoader, by `spawn` or `forkserver` in place of `fork`"
-                raise NotSaved(f"its process {pid} has the GPU open without CUDA of its own ({error.message}); {hint}") from error
+                hint = "; if that process is a forked worker, start it by `spawn` or `forkserver`" if len(inner) > 1 else ""
+                raise NotSaved(f"its process {pid} has the GPU open, but {error.message}{hint}") from error
         self._write(record := _Record(uuid, inner))
         for pid in inner:
             try:
@@ -101,12 +102,12 @@ class Suspension:
         for pid in record.pids:
             await self._risk(record, "checkpoint", pid, CHECKPOINTED)
 
-    async def restore(self, uuid: str) -> None:
+    async def restore(self, uuid: str, *, always_maps: bool = False) -> None:
         """Put the state of all checkpointed processes on a card. Raises NotSaved if a process may be damaged, and jobd's errors."""
         record = self._read()
         if record.awaited and (record.failure or await self._state(record.awaited[0]) != record.awaited[1]):
             raise NotSaved(record.failure or f"{driver.CHECKPOINT_TOOL} has not finished a step")
-        options = () if uuid == record.uuid else ("--device-map", f"{record.uuid}={uuid}")
+        options = () if uuid == record.uuid and not always_maps else ("--device-map", f"{record.uuid}={uuid}")
         for pid in filter(self._exists, record.pids):
             if await self._state(pid) == CHECKPOINTED:
                 await self._risk(record, "restore", pid, LOCKED, *options)
@@ -152,7 +153,8 @@ class Suspension:
 
     def _read(self) -> _Record:
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=_Record)
+            with self._path.open("rb") as file:
+                return msgspec.json.decode(file.read(_RECORD_BYTES_MAX), type=_Record)
         except msgspec.DecodeError as error:
             raise NotSaved("the record of its GPU state cannot be read") from error
 

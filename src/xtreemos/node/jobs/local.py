@@ -123,8 +123,7 @@ class LocalJobs:
         self.hooks = HookChain()
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
-        self.jobd_precopies = False
-        self.jobd_executes = False
+        self.jobd_precopies = self.jobd_executes = False
         self.jobd_restores = False
         """Whether it restores them without root."""
         self.jobd_suspends = False

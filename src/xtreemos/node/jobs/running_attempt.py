@@ -381,10 +381,14 @@ class RunningAttempt:
         """Set `cards`, before the attempt has a sandbox."""
         self.cards = cards
 
+    @property
+    def is_being_killed(self) -> bool:
+        """Whether it has just been sent SIGTERM or SIGKILL."""
+        return self.killed_s is not None and boot_clock_s() - self.killed_s < DYING_S
+
     def evict(self, why: str) -> None:
         """Set `eviction`, unless the attempt has to end for another reason, or its user has just killed it."""
-        is_killed = self.killed_s is not None and boot_clock_s() - self.killed_s < DYING_S
-        if not (self.why or self.eviction or is_killed):
+        if not (self.why or self.eviction or self.is_being_killed):
             self.eviction, self.exited_before_eviction = why, self.exit is not None
 
     def is_cut_short_by_eviction(self, reported: dict[str, Any], reviewed: dict[str, Any]) -> bool:

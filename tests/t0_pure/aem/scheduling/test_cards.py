@@ -73,9 +73,12 @@ def test_a_description_with_a_bad_request_is_refused(more):
         spec(**more)
 
 
-def test_keep_becomes_retry():
-    chosen = options.parse("sub", ["--gpus", "1", "--keep", "--", "true"])
-    assert (chosen.keep_s, chosen.retry) == (None, RETRY_MAX)
+@pytest.mark.parametrize(
+    ("words", "expected"), [("--gpus 1", (0.0, 0)), ("--gpus 2", (None, RETRY_MAX)), ("--gpus 1 --nodes 2", (None, RETRY_MAX))]
+)
+def test_checkpoints_of_several_cards_become_retries(words, expected):
+    chosen = options.parse("sub", [*words.split(), "--keep", "--", "true"])
+    assert (chosen.keep_s, chosen.retry) == expected
 
 
 @pytest.mark.parametrize(

@@ -187,9 +187,10 @@ class AgentCore:
             chosen = dataclasses.replace(chosen, output=f"/home/{unix_name(other_user or self.user, self.vo)}{chosen.output[1:]}")
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
         chosen = await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
-        if chosen.keep_s is not None and chosen.gpu_count and not chosen.resume and not await self._count_nodes(chosen, standing):
-            return with_retry_only(chosen)
-        return chosen
+        if chosen.keep_s is None or not chosen.gpu_count or chosen.resume:
+            return chosen
+        standing = await self.registry.standing_on() if self.registry and not other_user else standing
+        return chosen if await self._count_nodes(chosen, standing) else with_retry_only(chosen)
 
     async def with_default_checkpoints(self, chosen: JobDefinition) -> JobDefinition:
         """Give a long batch job the periodic checkpoints of its user's defaults, or a `remark` that says why it cannot have them."""

@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import signal
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
 from xtreemos.aem.scheduling.model import memory_text
-from xtreemos.aem.status import ExitRecord, with_lost_data
+from xtreemos.aem.status import ExitRecord, is_success, with_lost_data
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.gpus import Card
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY
@@ -43,6 +43,7 @@ FAILURES_MAX: Final = 2
 """After so many lost attempts for one of these reasons, a node does not try that step for the job again."""
 RESUME_WAIT_S: Final = 60.0
 SPARE_BYTES: Final = 64 << 20
+_REASONS_OF_CRASHES: Final = (None, "", REASON_MEMORY, REASON_NODE_MEMORY)
 
 
 class CardStates(JobHook):
@@ -53,6 +54,8 @@ class CardStates(JobHook):
         self._gpus = gpus
         self._resuming: dict[str, asyncio.Task[None]] = {}
         self._tasks = Tasks()
+        self._restored: set[str] = set()
+        """The restored attempts whose state has not reached their card yet."""
         self._failures: dict[str, list[str]] = {}
         """By attempt: the reasons with which this node has lost earlier attempts of its job."""
 
@@ -102,8 +105,13 @@ class CardStates(JobHook):
             return "holds a GPU, and is stopped"
         if self._has_failed(running, SAVE_FAILED):
             return f"holds a GPU, and checkpoints of it have ended {FAILURES_MAX} earlier attempts on this node"
-        if max(map(suspension.unified_bytes, self._pids(running)), default=0) >= self._gpus.managed_bytes(card):
-            return "uses managed memory of its GPU, which NVIDIA's driver cannot save"
+        mapped_bytes, least_bytes = (
+            max(map(suspension.unified_bytes, self._pids(running)), default=0),
+            self._gpus.managed_bytes(card),
+        )
+        if mapped_bytes >= least_bytes:
+            sizes = f"it maps {mapped_bytes >> 20} MiB of unified memory, and {least_bytes >> 20} MiB or more count as that"
+            return f"uses managed memory of its GPU, which NVIDIA's driver cannot save ({sizes})"
         return ""
 
     async def bytes_to_copy(self, running: RunningAttempt) -> int:
@@ -121,19 +129,25 @@ class CardStates(JobHook):
         return used_bytes
 
     @contextlib.asynccontextmanager
-    async def suspended(self, running: RunningAttempt) -> AsyncIterator[None]:
-        """Keep a job's GPU state in its memory during the block, in the job's turn. Raises XosError."""
+    async def suspended(self, running: RunningAttempt, add_pause: Callable[[RunningAttempt, float], None]) -> AsyncIterator[None]:
+        """Keep a job's GPU state in its memory during the block, in the job's turn. Raises XosError.
+
+        `add_pause` gets twice the time that this has taken, because the state must also be copied back.
+        """
         if not running.cards:
             yield
             return
         await self._wait_resumed(running)
-        state = self._suspension(running)
+        state, began_s = self._suspension(running), time.monotonic()
         try:
-            await state.lock(running.cards[0], await thread_pools.locally(suspension.users_of_cards, self._pids(running)))
-            await state.checkpoint()
+            try:
+                await state.lock(running.cards[0], await thread_pools.locally(suspension.users_of_cards, self._pids(running)))
+                await state.checkpoint()
+            finally:
+                add_pause(running, 2 * (time.monotonic() - began_s))
             yield
         finally:
-            self._begin_resuming(running, SAVE_FAILED)
+            self._begin_resuming(running)
 
     async def _wait_resumed(self, running: RunningAttempt) -> None:
         if (task := self._resuming.get(running.key)) and (await asyncio.wait([task], timeout=RESUME_WAIT_S))[1]:
@@ -151,11 +165,14 @@ class CardStates(JobHook):
             raise CannotRestore(f"the job needs one GPU of the kind on which it was saved: {kind}", is_lasting=True)
         self._jobs.ledger.rebook_card(running, kind)
 
-    def _begin_resuming(self, running: RunningAttempt, reason: str) -> None:
-        if self.is_suspended(running) and running.key not in self._resuming:
-            self._resuming[running.key] = self._tasks.start(self._resume(running, reason), f"resume the GPU of {running.key}")
+    def _reason(self, running: RunningAttempt) -> str:
+        return RESTORE_FAILED if running.key in self._restored else SAVE_FAILED
 
-    async def _resume(self, running: RunningAttempt, reason: str) -> None:
+    def _begin_resuming(self, running: RunningAttempt) -> None:
+        if self.is_suspended(running) and running.key not in self._resuming:
+            self._resuming[running.key] = self._tasks.start(self._resume(running), f"resume the GPU of {running.key}")
+
+    async def _resume(self, running: RunningAttempt) -> None:
         state = self._suspension(running)
         try:
             while running.exit is None and not running.has_moved:
@@ -165,11 +182,12 @@ class CardStates(JobHook):
                 except Unreachable:  # a jobd that has died takes the job with it
                     await asyncio.sleep(JOBD_AGAIN_S)
                 else:
+                    self._restored.discard(running.key)
                     return
         except (XosError, OSError) as error:
             if running.exit is None and not running.is_leaving:
-                log.warning("%s: %s: %s", running.key, reason, error)
-                await eviction.end(self._jobs, running, f"{reason}: {error}", term_s=0.0)
+                log.warning("%s: %s: %s", running.key, self._reason(running), error)
+                await eviction.end(self._jobs, running, f"{self._reason(running)}: {error}", term_s=0.0)
         finally:
             del self._resuming[running.key]
 
@@ -181,24 +199,27 @@ class CardStates(JobHook):
             self._note_failures(start.running)
 
     async def resume(self, running: RunningAttempt) -> None:
-        self._begin_resuming(running, RESTORE_FAILED)
+        if running.cards:
+            self._restored.add(running.key)
+            self._begin_resuming(running)
 
     async def recover(self, known: KnownToJobd, life: str) -> None:  # noqa: ARG002  # the interface
         for running in [one for one in self._jobs.live.values() if one.cards and one.key not in self._failures]:
             self._note_failures(running)
-            if not running.arrives:
-                self._begin_resuming(running, SAVE_FAILED)
+            if running.state in ("running", "stopped"):  # `resume` follows for a job that is still being restored
+                self._begin_resuming(running)
 
     async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
-        """A job that crashes or runs out of memory while its GPU state is being copied has not failed by itself."""
-        has_crashed = signal.SIGSEGV in (record.get("signal"), (record.get("code") or 0) - 128)
-        why = record.get("reason") or (has_crashed and "the program has crashed")
-        if (has_crashed or why in (REASON_MEMORY, REASON_NODE_MEMORY)) and self.is_suspended(running):
-            return with_lost_data(record, f"{SAVE_FAILED}: {why}")
-        return record
+        """The driver may end a process whose state it copies, and the copy may exhaust the memory. The job has then not failed by itself."""
+        if not self.is_suspended(running) or is_success(record) or record.get("reason") not in _REASONS_OF_CRASHES:
+            return record
+        if running.why or running.eviction or running.is_being_killed:
+            return record
+        return with_lost_data(record, f"{self._reason(running)}: {record.get('reason') or 'the program has ended meanwhile'}")
 
     def release(self, running: RunningAttempt) -> None:
         self._failures.pop(running.key, None)
+        self._restored.discard(running.key)
 
 
 class SameCard(JobHook):

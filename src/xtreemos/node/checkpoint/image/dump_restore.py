@@ -515,7 +515,7 @@ class Checkpointer:
         except FileNotFoundError as error:
             raise NotSaved(f"job {running.job} {GONE_MEANWHILE}") from error
         async with (
-            self.cards.suspended(running),
+            self.cards.suspended(running, self.add_pause),
             self._cut_off(running),
             self._held(running, replace(about, roster=self.roster(running)), target, hide, replaces=replaces) as held,
         ):

@@ -60,6 +60,9 @@ PAUSED_STALL_S = 10.0
 CheckManager = Callable[[RunningAttempt], Awaitable[None]]
 """See `Launcher.check_manager`."""
 
+Save = Callable[[RunningAttempt], Awaitable[object]]
+"""Makes the next periodic checkpoint of a job."""
+
 
 class Quiet(Protocol):
     """Keeps connections away from a job while it migrates: see `Serving.quiet`."""
@@ -82,7 +85,8 @@ class _Move:
 class MigrationSource:
     """The source side of migrations: sends this node's jobs to other nodes."""
 
-    def __init__(self, saver: Checkpointer, vos: Mapping[str, VoRuntime], check_manager: CheckManager, quiet: Quiet) -> None:
+    def __init__(self, saver: Checkpointer, vos: Mapping[str, VoRuntime], check_manager: CheckManager, quiet: Quiet, save: Save) -> None:
+        self._save = save
         self._saver = saver
         self._node = saver.jobs.node
         self._vos = vos
@@ -177,6 +181,8 @@ class MigrationSource:
         """
         spec = self._saver.jobs.spec_of(running)
         spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
+        if running.cards:
+            await self._save_first(running, spec, node)
         if not self._saver.is_plain(running, spec):
             return await self._try(running, spec, node, must=must, tell=tell)
         own = Software(await self._saver.captures.refresh())  # without an earlier capture, which its user may have removed
@@ -194,6 +200,12 @@ class MigrationSource:
             except NotMoved as refused:
                 raise NotMoved(f"{refused.message}; {error.message}") from error
         return await self._try(running, spec, node, replace(captured, fingerprint="") if is_exact else captured, tell=tell)
+
+    async def _save_first(self, running: RunningAttempt, spec: JobSpec, node: str | None) -> None:
+        """The target restores a GPU's state only after the original has ended. If that fails, the job continues from this checkpoint."""
+        async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
+            await (pool.verify(node, spec.where) if node else self._choose(pool, running, spec))
+        await self._save(running)
 
     async def _captured(self, running: RunningAttempt, tell: Tell | None) -> Software:
         """Wait for a capture outside the job's turn, so that the job is saved and reached meanwhile."""
