@@ -163,7 +163,6 @@ def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_c
     before = until(lambda: grid.row(job).get("checkpoint_at"), "xosd is back")
     until(lambda: (grid.row(job).get("checkpoint_at") or 0) > before, "the job is saved again")
     assert grid.row(job)["attempt"] == 1
-    grid.out("xos fs sync /xos/demo/checkpoints-alice", timeout_s=BACK_S)
     grid.lab("kill", "n2")
     assert finish(grid, job)[-1] == "intact on n1 nvidia0"
     assert b"the job resumes from the checkpoint" in grid.sh(f"xos logs {job}").stderr
