@@ -19,7 +19,7 @@ from xtreemos.xtreemfs.mrc.server import Options, Server
 from xtreemos.xtreemfs.osd import server as osd_server
 from xtreemos.xtreemfs.osd.model import Key, data_name
 from xtreemos.xtreemfs.protocol.health import AskHealth, Health
-from xtreemos.xtreemfs.protocol.messages import OsdScrub, Release, Renew, Renewed, Rights, Update
+from xtreemos.xtreemfs.protocol.messages import Bye, OsdScrub, Release, Renew, Renewed, Rights, Update
 from xtreemos.xtreemfs.protocol.repair import Lacking, Repairs
 from xtreemos.xtreemfs.protocol.snapshots import MakeSnapshot
 from xtreemos.xtreemfs.striping import StripedFile
@@ -50,6 +50,7 @@ class World:
         self.then = {}
         """Snapshot number -> the contents at that time."""
         self.names = {}
+        self.volume = None
 
     @contextlib.asynccontextmanager
     async def running(self, **policy):
@@ -63,8 +64,10 @@ class World:
         self.client = Client(await rpc.connect_unix(folder / "mrc.sock"))
         try:
             await self.client.open(copies=True, since=True)
-            self.volume = await self.client.mkvol("vol", policy=policy)
+            self.volume = self.volume or await self.client.mkvol("vol", policy=policy)
             yield self
+            with contextlib.suppress(XosError):  # a test has ended the session
+                await self.client.call("mrc.bye", Bye(self.client.id))  # else the next start would wait for this client
         finally:
             self.client.cut()
             running.cancel()

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import itertools
 import os
+import shutil
 import time
 from random import Random
 
@@ -23,9 +24,15 @@ from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.lease import table_model
 from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.mrc import fencing
+from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
+from xtreemos.xtreemfs.mrc.fsck.driver import open_checked
+from xtreemos.xtreemfs.mrc.machine.apply import last_seq
+from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.machine.model import Transit
+from xtreemos.xtreemfs.mrc.machine.state import State
+from xtreemos.xtreemfs.mrc.machine.volumes import BORN_S, EPOCHS_A_SECOND
 from xtreemos.xtreemfs.mrc.repair import driver, missing, transfers
-from xtreemos.xtreemfs.osd import fences, healing, replication, snapshot_blocks, space, store
+from xtreemos.xtreemfs.osd import fences, healing, inventory, replication, snapshot_blocks, space, store
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.protocol.health import FileCounts
 from xtreemos.xtreemfs.protocol.messages import Grant, Held, Release
@@ -616,6 +623,82 @@ def test_a_removed_file_of_a_snapshot_is_named_counted_and_drained_there_and_bac
             await raw(osds, "osd.drain", OsdDrain(on=True), name=min(world.at(ino)))
             await until(lambda: world.at(ino) == {osd})
             await world.check_all()
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_an_emptied_file_is_named_for_the_sake_of_its_snapshot(tmp_path):
+    async def use(osds):
+        async with World(osds).running() as world:
+            ino = await world.write("f", b"x" * 100)
+            await world.snapshot("s")
+            await world.change(ino, 0, b"", anew=True)
+            assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, "n1"), Only) == Only(1, 100)
+
+    with_osds(tmp_path, use, "n1")
+
+
+async def drain(world, ino, osd):
+    """Have a file leave an object server, which then takes files again."""
+    await raw(world.osds, "osd.drain", OsdDrain(on=True), name=osd)
+    await until(lambda: not world.traces(osd) and not world.server.core.state.garbage(ino))
+    await raw(world.osds, "osd.drain", OsdDrain(on=False), name=osd)
+
+
+def repair_offline(world):
+    """Run the comparison and the repairs of fsck on the stopped metadata server; return the findings."""
+    servers = world.osds.servers.items()
+    columns = objects.Columns({osd: inventory.rows_of(server.store.shelves[0], frozenset()) for osd, server in servers})
+    with contextlib.closing(open_checked(world.osds.folder / "mrc", repair=True, known={})) as opened:
+        state = State(opened.kv, last_seq(opened.kv))
+        findings = objects.check(picture.look(opened.kv), state, columns, "n1", {})
+        for finding in findings:
+            if finding.problem is not None:
+                picture.sparing_snapshots(finding.problem.repair)(state)
+        rules.repair(opened.kv, lambda _text: None)
+    return [finding.text for finding in findings]
+
+
+@pytest.mark.log_warnings("older than the data|all files are compared")
+@pytest.mark.parametrize("moved", ["never", "before its removal", "after its removal"])
+def test_the_snapshot_of_a_file_that_a_restore_has_lost_is_read_and_drained(tmp_path, monkeypatch, moved):
+    monkeypatch.setattr(transfers, "STEP_BYTES", PIECE_BYTES)  # a copy refuses a column that exceeds the recorded size by so much
+
+    async def use(osds):
+        world, data = World(osds), os.urandom(100_000)
+        async with world.running():
+            ino = await world.write("f", data)
+            await world.snapshot("s")
+            (first,), (snapshot,) = world.at(ino), world.then
+        shutil.copytree(tmp_path / "mrc", tmp_path / "backup")
+        async with world.running():
+            await world.change(ino, 5, os.urandom(2 * PIECE_BYTES if moved != "after its removal" else 9))
+            if moved == "before its removal":
+                await drain(world, ino, first)
+            await world.remove(ino)
+            if moved == "after its removal":
+                await drain(world, ino, first)
+            await until(lambda: not world.server.core.state.all_garbage(0, 1))
+            await world.settle()
+        given = world.server.leasing.last_epoch  # after starts within one second the epochs are ahead of the clock
+        await until(lambda: (time.time() - BORN_S) * EPOCHS_A_SECOND + SKIPPED_MIN > given)
+        shutil.rmtree(tmp_path / "mrc")
+        (tmp_path / "backup").rename(tmp_path / "mrc")
+        async with world.running():
+            await world.wait_health(lambda files: files.lost)
+        repair_offline(world)
+        async with world.running():
+            assert await world.read_as_client(ino, snapshot) == data
+            await world.wait_health(lambda files: files.lost)
+            (osd,) = world.at(ino)
+            assert (await world.server.repairing.survey()).at[osd] == 1, "a drain waits for it"
+            await drain(world, ino, osd)
+            await world.check_all()
+            await world.settle()
+            with pytest.raises(FsError, match="after the backup"):
+                await world.client.acquire(ino, 1, "r")
+        (finding,) = repair_offline(world)
+        assert "deleted or replaced" in finding
 
     with_osds(tmp_path, use, "n1", "n2")
 

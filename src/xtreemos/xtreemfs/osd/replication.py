@@ -291,6 +291,9 @@ class _Pull:
             at = found.at + len(found.hashes) // HASH_BYTES * SUM_BYTES
             if at >= found.length:
                 await self._finish(found.length)
+                if m.revive and not m.snapshot:  # the new replica is complete, and no `osd.unlinked` will name it
+                    with self._store.disk_errors.translated(self._key):
+                        await self._store.fences.unlink(m.ino, m.epoch)
                 return Pulled(-1, found.past, self._sent)
             if at >= m.at + STEP_BYTES:
                 return Pulled(at, found.past, self._sent)

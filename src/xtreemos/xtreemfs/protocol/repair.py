@@ -82,7 +82,7 @@ class OsdPull(Message, frozen=True, array_like=True):
     others: tuple[str, ...] = ()
     """Further OSDs with the same column, which are asked for the blocks that `source` cannot read."""
     revive: bool = False
-    """The file is a removed one that a snapshot has. It is taken even if an earlier replica was deleted here."""
+    """The file is a removed one that a snapshot has. It is taken even if an earlier replica was deleted here, and recorded as by `osd.unlinked`."""
     length_max: int = 0
     """A source that says that its column is longer is not believed; 0: there is no limit."""
 

@@ -14,6 +14,7 @@ from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
 from xtreemos.xtreemfs.mrc.fsck.objects import Columns
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import past, schema
+from xtreemos.xtreemfs.mrc.machine.model import LOST, UNLINKED
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
 MIB = 1 << 20
@@ -67,12 +68,26 @@ def test_a_file_of_which_nothing_is_there_is_named_by_its_path(world):
 
 
 def test_a_lost_file_is_not_revived_from_the_columns_of_its_snapshots(world):
-    world.run(do.CatchUp(ino_of(world), 0, -1, 0, 0, is_lost=True))
-    rows = whole(world)
-    rows["n2"] = [msgspec.structs.replace(rows["n2"][0], is_unlinked=True)]
-    (found,) = look(world, rows)
+    world.run(do.CatchUp(ino_of(world), 0, -1, 0, 0, is_lost=True, is_unlinked=True))
+    (found,) = look(world, whole(world))
     assert "deleted or replaced after the backup" in found.text
     assert found.problem is None
+
+
+@pytest.mark.parametrize("since", [{}, {"n1": 1 << 40}], ids=["moved", "old disk replaced"])
+def test_a_file_that_was_moved_and_deleted_gets_the_layout_of_its_snapshots_and_stays_lost(since):
+    world, ino = copied("n1", "n3")
+    world.run(do.Strike(("n3",), (ino,)))
+    world.run(do.CatchUp(ino, 0, -1, 0, 0, is_lost=True))
+    rows = {"n1": [], "n2": [there(ino, 0, 9 * MIB)], "n3": [ColumnRow(ino, 0, "there", 7 * MIB, 4096, is_unlinked=True)]}
+    assert [one.problem for one in look(world, rows, silent=["n4"], since=since)] == [None]
+    moved, lost = look(world, rows, since=since)
+    assert "its versions in snapshots were moved to n3" in moved.text
+    mend(world, [moved])
+    layout, inode = world.state.cold(ino).layout, world.ino(ino)
+    assert (layout.osds, layout.version > objects.LAYOUTS_LEAP) == ({"n3"}, True)
+    assert (inode.flags, inode.size) == (LOST | UNLINKED, 7 * MIB)
+    assert (look(world, rows, since=since), rules.check(world.kv)) == ([lost], [])
 
 
 def test_a_column_that_its_osd_misses_is_lost_although_others_are_there(world):

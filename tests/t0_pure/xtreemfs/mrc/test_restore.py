@@ -5,12 +5,13 @@ from __future__ import annotations
 import stat
 from random import Random
 
+import msgspec
 import pytest
 
 from kits.mrc import World
 from xtreemos.xtreemfs.model import Capability, Layout, Replica, SnapshotPlace, VolumeRecord
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import history, schema
+from xtreemos.xtreemfs.mrc.machine import history, model, schema
 from xtreemos.xtreemfs.mrc.machine.model import Inode
 from xtreemos.xtreemfs.mrc.machine.volumes import BORN_S, EPOCHS_A_SECOND
 from xtreemos.xtreemfs.mrc.restore.verdict import Verdict, judge
@@ -51,6 +52,7 @@ def test_a_file_that_was_open_at_the_backup_may_have_changed_under_its_old_epoch
 DELETED = ColumnState("absent", is_deleted=True)
 EMPTY = Inode(7, stat.S_IFREG, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)
 LOST = Verdict(is_lost=True)
+KEPT = Verdict(is_lost=True, is_unlinked=True)
 
 
 @pytest.mark.parametrize(
@@ -83,9 +85,17 @@ def test_a_file_without_columns_is_empty_only_if_nothing_suggests_a_loss(inode, 
 
 def test_a_file_that_only_snapshots_have_is_lost_and_its_layout_still_catches_up():
     kept = ColumnState("there", 4, 1, 150, 9, unlinked_epoch=160)
-    assert judge(FILE, TWO, [[DELETED], [kept]], (100, 200), had_writer=False) == Verdict(("a",), layout_version=9, is_lost=True)
-    assert judge(FILE, TWO, [[UNKNOWN], [ColumnState("unknown", unlinked_epoch=160)]], (100, 200), had_writer=False) == LOST
+    assert judge(FILE, TWO, [[DELETED], [kept]], (100, 200), had_writer=False) == Verdict(("a",), 4, 1, 9, True, True)
+    assert judge(FILE, TWO, [[UNKNOWN], [ColumnState("unknown", unlinked_epoch=160)]], (100, 200), had_writer=False) == KEPT
     assert not judge(FILE, TWO, [[kept], [kept]], (300, 400), had_writer=False).is_lost, "it was in use after that deletion"
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "verdict"), [(OLD, OLD, KEPT), (DROPPED, OLD, KEPT._replace(outdated=("a",))), (DROPPED, DROPPED, LOST)]
+)
+def test_a_second_restore_follows_the_replicas_of_an_unlinked_file_and_does_not_revive_it(a, b, verdict):
+    inode = msgspec.structs.replace(FILE, flags=model.LOST | model.UNLINKED)
+    assert judge(inode, TWO, [[a], [b]], (100, 200), had_writer=False) == verdict
 
 
 def test_a_start_skips_exactly_the_epochs_that_the_store_has_not_given():

@@ -11,7 +11,7 @@ from __future__ import annotations
 import stat
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -36,7 +36,7 @@ from xtreemos.xtreemfs.mrc.fsck.rules import find_home
 from xtreemos.xtreemfs.mrc.machine import ahead, history, osd_stores, past, schema, snapshots
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.copies import strike
-from xtreemos.xtreemfs.mrc.machine.model import LOST, ROOT_NUMBER, Inode
+from xtreemos.xtreemfs.mrc.machine.model import LOST, ROOT_NUMBER, UNLINKED, Inode
 from xtreemos.xtreemfs.mrc.machine.state import State
 from xtreemos.xtreemfs.mrc.machine.volumes import make_volume, principals
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
@@ -281,10 +281,9 @@ def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[in
         name = f"{path_of(ino, seen, volumes)} (inode {ino:x})"
         is_wiped = layout is not None and bool(osd_stores.columns_before(state.kv, inode, layout, columns.since))
         outdated = state.struck(ino) if is_wiped else {}  # no later move proves that their copies were completed
-        usable = {column: [row for row in rows if row[0] not in outdated] for column, rows in there.get(ino, {}).items()}
-        best = {column: max(rows, key=lambda row: row[1].length) for column, rows in usable.items() if rows}
+        best = _best_columns(there.get(ino, {}), outdated)
         replaced = f"{name}: it was deleted or replaced after the backup of this metadata; look in lost+found for a newer version"
-        if any(row.is_unlinked for rows in there.get(ino, {}).values() for _osd, row in rows):  # the columns are a snapshot's
+        if inode.flags & UNLINKED:  # its layout is current, and the columns are a snapshot's
             yield Finding(replaced, ino)
         elif (columns.silent and ino not in deleted) or any(row.length < 0 for _osd, row in best.values()):
             yield Finding(f"{name}: its data is not where this older metadata has it", ino, "it is looked for when all object servers answer")
@@ -295,22 +294,33 @@ def _outlived(seen: Picture, state: State, columns: Columns, volumes: Mapping[in
         else:
             osds = tuple(best.get(column, best[min(best)])[0] for column in range(len(layout.replicas[0].osds)))
             layout = msgspec.structs.replace(layout, version=layout.version + LAYOUTS_LEAP, replicas=(Replica(osds),))
-            text = f"{name}: it was moved to {', '.join(osds)} after the backup of this metadata"
-            yield Finding(text, ino, "that is written down", Problem(text, partial(_take_over, ino=ino, layout=layout, rows=best)))
+            is_unlinked = any(row.is_unlinked for _osd, row in best.values())
+            what = "its versions in snapshots were" if is_unlinked else "it was"
+            text = f"{name}: {what} moved to {', '.join(osds)} after the backup of this metadata"
+            repair = partial(_take_over, ino=ino, layout=layout, rows=best, is_unlinked=is_unlinked)
+            yield Finding(text, ino, "that is written down", Problem(text, repair))
+            if is_unlinked:
+                yield Finding(replaced, ino)
 
 
-def _take_over(state: State, ino: int, layout: Layout, rows: Mapping[int, tuple[str, ColumnRow]]) -> None:
-    """Give a file one replica and the size that its columns explain."""
+def _best_columns(held: Held, outdated: Container[str]) -> dict[int, tuple[str, ColumnRow]]:
+    """Return column -> (OSD, row) of its longest copy. Only current replicas are recorded as unlinked, so those come first."""
+    usable = {column: [(osd, row) for osd, row in rows if row.is_unlinked or osd not in outdated] for column, rows in held.items()}
+    return {column: max(rows, key=lambda one: (one[1].is_unlinked, one[1].length)) for column, rows in usable.items() if rows}
+
+
+def _take_over(state: State, ino: int, layout: Layout, rows: Mapping[int, tuple[str, ColumnRow]], *, is_unlinked: bool) -> None:
+    """Give a file one replica and the size that its columns explain. One that `is_unlinked` stays lost: only its snapshots are read."""
     for osd in state.cold(ino).struck:
         state.put_struck(osd, ino, None)
     state.put_cold(ino, layout=layout)
     width = len(layout.replicas[0].osds)
     size = layout.size_from_columns(tuple(rows[column][1].length if column in rows else 0 for column in range(width)))
-    _resize(state, ino, size, sum(row.taken_bytes for _osd, row in rows.values()) // 512)
+    _resize(state, ino, size, sum(row.taken_bytes for _osd, row in rows.values()) // 512, is_unlinked=is_unlinked)
 
 
-def _resize(state: State, ino: int, size: int, blocks: int) -> None:
-    history.catch_up(state, do.CatchUp(ino, state.inode(ino).ctime_ns, size, blocks, 0, is_lost=False))
+def _resize(state: State, ino: int, size: int, blocks: int, *, is_unlinked: bool = False) -> None:
+    history.catch_up(state, do.CatchUp(ino, state.inode(ino).ctime_ns, size, blocks, 0, is_lost=is_unlinked, is_unlinked=is_unlinked))
 
 
 def _resized(seen: Picture, state: State, columns: Columns, volumes: Mapping[int, VolumeRecord]) -> Iterator[Finding]:

@@ -482,6 +482,8 @@ class CatchUp(Command, frozen=True, array_like=True, tag=58):
     blocks: int
     layout_version: int
     is_lost: bool
+    is_unlinked: bool = False
+    """Of a lost file: see `model.UNLINKED`."""
 
 
 class SetOwner(Command, frozen=True, array_like=True, tag=59):

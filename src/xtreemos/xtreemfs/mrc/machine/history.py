@@ -15,7 +15,7 @@ from xtreemos.xtreemfs.model import blocks_in
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.kv import Kv
-from xtreemos.xtreemfs.mrc.machine.model import LOST
+from xtreemos.xtreemfs.mrc.machine.model import LOST, UNLINKED
 from xtreemos.xtreemfs.mrc.machine.state import Change, State
 
 GAPS_MAX: Final = 16
@@ -82,7 +82,9 @@ def catch_up(state: State, c: do.CatchUp) -> None:
     if cold.layout is not None and cold.layout.version < c.layout_version:
         layout = msgspec.structs.replace(cold.layout, version=c.layout_version)
         state.put_cold(c.ino, layout=layout, struck=cold.struck)
-    inode.flags = inode.flags | LOST if c.is_lost else inode.flags & ~LOST
+    inode.flags &= ~(LOST | UNLINKED)
+    if c.is_lost:
+        inode.flags |= LOST | UNLINKED if c.is_unlinked else LOST
     if c.size >= 0:
         state.charge(inode.volume, inode.uid, c.size - inode.size, 0, check=False)
         inode.size, inode.blocks = c.size, c.blocks

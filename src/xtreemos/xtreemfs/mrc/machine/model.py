@@ -29,6 +29,7 @@ HOME_PREFIX: Final = filescope.HOME_PREFIX
 LINKABLE: Final = 1  # flag of an inode made by O_TMPFILE: link may give it its first name
 HAS_XATTRS: Final = 2  # flag: rows under the inode's xattr prefix may exist
 LOST: Final = 4  # flag: the file's data was deleted, moved or lost with its disks after the backup from which this store was restored
+UNLINKED: Final = 8  # flag beside LOST: the file was deleted, but its layout names the columns that stayed for snapshots
 WISH_SHIFT: Final = 8  # from here on: how many copies are wished for, of a file or of all that is made in a folder; 0: as many as its volume says
 WISH: Final = 7 << WISH_SHIFT
 TYPE_SHIFT: Final = 12
@@ -77,6 +78,11 @@ class Inode(msgspec.Struct, array_like=True):
     def is_file(self) -> bool:
         """Whether it is a regular file."""
         return stat.S_ISREG(self.mode)
+
+    @property
+    def lacks_data(self) -> bool:
+        """Whether a restore has left nothing where its layout says, not even for snapshots."""
+        return self.flags & (LOST | UNLINKED) == LOST
 
     @property
     def wish(self) -> int:

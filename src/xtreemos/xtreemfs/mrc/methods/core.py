@@ -99,8 +99,8 @@ class Comparing(Protocol):
     def is_uncompared(self, ino: int) -> bool:
         """Tell whether `before_use` may change a file, so that its attributes must not be cached."""
 
-    def lost(self) -> set[int]:
-        """Return the files that have no data since a restore."""
+    def without_data(self) -> set[int]:
+        """Return the files that have no data since a restore, not even for a snapshot."""
 
 
 class Core:

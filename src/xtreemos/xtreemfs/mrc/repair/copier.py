@@ -23,7 +23,6 @@ from xtreemos.xtreemfs.model import NUMBER_BITS, Replica, make_ino, volume_of
 from xtreemos.xtreemfs.mrc import osd_selection
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import past, placements
-from xtreemos.xtreemfs.mrc.machine.model import LOST
 from xtreemos.xtreemfs.mrc.machine.placements import File
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds
@@ -79,9 +78,9 @@ class Copier:
         """Copies, so far."""
 
     def find(self, ino: int) -> File | None:
-        """Return a file of a volume that is served, live or kept by a snapshot. One that a restore has lost has nothing to repair."""
+        """Return a file of a volume that is served, live or kept by a snapshot. One without data since a restore has nothing to repair."""
         file = placements.find(self._core.journal.store.kv, ino) if volume_of(ino) in self._core.volumes else None
-        return None if file is None or file.inode.flags & LOST else file
+        return None if file is None or file.inode.lacks_data else file
 
     def lack(self, file: File, unfit: Collection[str] = ()) -> Lack | None:
         """Return what a file lacks, None if nothing. Replicas on `unfit` servers have to go."""

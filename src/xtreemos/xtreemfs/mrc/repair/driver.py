@@ -249,7 +249,7 @@ class Repairing:
         """Judge all placements by these object servers."""
         core, found = self._core, Survey()
         shunned = core.shunned()
-        lost = Counter(placements.key_of(core.journal.store.kv, ino) for ino in core.restore.lost())
+        lost = Counter(placements.key_of(core.journal.store.kv, ino) for ino in core.restore.without_data())
         async for placement, record in self.placements():
             wish = placement.wish or record.policy.copies
             found.note(placement, wish, fleet.within(core.zones(record.id)), shunned, lost[placement.key])

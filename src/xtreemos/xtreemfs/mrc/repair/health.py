@@ -90,14 +90,14 @@ class Reporting:
         known = dict.fromkeys(repairing.partial(), "a replica lacks a snapshot")
         known |= dict.fromkeys(repairing.damaged.files(), "a replica is damaged")
         known |= {ino: f"repair fails: {reason}" for ino, reason in repairing.failing().items()}
-        lost = self._restore.lost()
+        without_data = self._restore.without_data()
         known |= dict.fromkeys(self._lost_names(), "it has no data since the metadata was restored")
         troubles = dict(itertools.islice((row for row in known.items() if volume_of(row[0]) in volumes), NAMED_MAX))
         async for placement, record in repairing.placements():
             if record.id in volumes and len(troubles) < NAMED_MAX:
                 words = trouble_of(placement.layout, placement.wish or record.policy.copies, repairing.fleet(record.id, LATE_S))
                 for ino in placements.files(kv, placement, 0, NAMED_MAX - len(troubles)) if words else ():
-                    if ino not in lost:
+                    if ino not in without_data:
                         troubles.setdefault(ino, words)
         snapshots = [
             (

@@ -10,7 +10,7 @@ from typing import Final
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs.model import Layout, volume_of
-from xtreemos.xtreemfs.mrc.machine import placements
+from xtreemos.xtreemfs.mrc.machine import past, placements
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.paths import paths_of
@@ -71,7 +71,9 @@ class Lost:
                 for count, ino in enumerate(placements.all_files(kv, placement)):
                     if count % STEP == 0:
                         await asyncio.sleep(0)
-                    file = placements.find(kv, ino)
-                    if file is not None and (file.inode.size or self._core.state.writers_of(ino)):  # a writer reports sizes late
-                        found[ino] = file.inode.size
+                    if (file := placements.find(kv, ino)) is None:
+                        continue
+                    size = file.inode.size or past.largest_size(kv, file.inode)
+                    if size or self._core.state.writers_of(ino):  # a writer reports sizes late
+                        found[ino] = size
         return found

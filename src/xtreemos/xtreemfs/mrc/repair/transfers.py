@@ -15,6 +15,7 @@ from xtreemos.errors import RemoteError, XosError
 from xtreemos.xtreemfs.errors import FsError, errno_of
 from xtreemos.xtreemfs.model import Capability, Replica, SessionToken
 from xtreemos.xtreemfs.mrc.machine import past
+from xtreemos.xtreemfs.mrc.machine.model import UNLINKED
 from xtreemos.xtreemfs.mrc.machine.placements import File
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds
@@ -73,6 +74,7 @@ class Transfers:
         file, (source, *rest) = copy.file, copy.sources
         size, steps = past.largest_size(self._core.journal.store.kv, file.inode), Counter[int]()
         others = [replica for replica in rest if replica.past <= source.past]
+        is_removed = not file.is_live or bool(file.inode.flags & UNLINKED)
 
         async def make(column: int, snapshot: int = 0, keep: int = 0, since: int = 0) -> Pulled:
             here, at = copy.target.osds[column], 0
@@ -89,7 +91,7 @@ class Transfers:
                 )
                 fields = {"at": at, "make": size > 0, "snapshot": snapshot, "keep": keep, "since": since, "others": more}
                 length_max = size + STEP_BYTES if is_held and not snapshot else 0
-                order = msgspec.structs.replace(order, revive=not file.is_live, length_max=length_max, **fields)
+                order = msgspec.structs.replace(order, revive=is_removed, length_max=length_max, **fields)
                 found = await self._osds.pull(here, order)
                 steps[column] += 1
                 self._count(file, here, steps[column], found.sent)

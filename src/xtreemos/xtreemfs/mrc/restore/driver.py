@@ -139,7 +139,7 @@ class Restore:
         """Return a file that is older than this process, and has not been compared. A snapshot's files do not change."""
         state = self._core.raw_state
         inode = None if ino in self._compared else state.find_inode(ino)
-        if inode is None or not inode.is_file or inode.flags & LOST or inode.btime_ns > self._began_ns:
+        if inode is None or not inode.is_file or inode.lacks_data or inode.btime_ns > self._began_ns:
             return None
         layout = state.cold(ino).layout
         return None if layout is None or inode.volume not in self._core.volumes else (inode, layout)
@@ -214,9 +214,11 @@ class Restore:
         if verdict != Verdict():
             if verdict.outdated:
                 core.execute(do.Strike(verdict.outdated, (ino,)))
-            command = do.CatchUp(ino, time.time_ns(), verdict.size, verdict.blocks, verdict.layout_version, verdict.is_lost)
+            command = do.CatchUp(
+                ino, time.time_ns(), verdict.size, verdict.blocks, verdict.layout_version, verdict.is_lost, verdict.is_unlinked
+            )
             core.execute(command, volume_of(ino))
-            self._counts.update(lost=verdict.is_lost, newer=verdict.size >= 0)
+            self._counts.update(lost=verdict.is_lost, newer=verdict.size >= 0 and not verdict.is_lost)
             if verdict.is_lost:
                 self._lost.add(ino)
             core.leasing.feed(table.Vacate((ino,)) if verdict.is_lost else table.Doubt((ino,)))
@@ -225,9 +227,14 @@ class Restore:
     # -- lost files ------------------------------------------------------------------------------------------------------
 
     def lost(self) -> set[int]:
-        """Return the files that have no data since a restore, with removed ones that a snapshot still has."""
+        """Return the files that cannot be opened since a restore, with removed ones that a snapshot still has."""
         self._lost = set(filter(self._is_lost, self._lost))
         return self._lost
+
+    def without_data(self) -> set[int]:
+        """Return the lost files of which repair has nothing to copy, not even for a snapshot."""
+        files = (placements.find(self._core.journal.store.kv, ino) for ino in self._lost)
+        return {file.inode.ino for file in files if file is not None and file.inode.lacks_data}
 
     def lost_snapshots(self) -> list[tuple[int, str]]:
         """Return rows (volume, name) of the snapshots that were removed after the backup. fsck removes them again."""

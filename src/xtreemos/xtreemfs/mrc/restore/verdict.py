@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.mrc.machine.history import Gap
-from xtreemos.xtreemfs.mrc.machine.model import Inode
+from xtreemos.xtreemfs.mrc.machine.model import UNLINKED, Inode
 from xtreemos.xtreemfs.protocol.replicas import DELETED_KEEP_S, ColumnState
 
 Columns = Sequence[ColumnState]
@@ -22,6 +22,14 @@ class Verdict(NamedTuple):
     blocks: int = 0
     layout_version: int = 0
     is_lost: bool = False
+    is_unlinked: bool = False
+    """Of a lost file: its columns have stayed for snapshots."""
+
+
+def _news(columns: Columns, layout: Layout, forgotten: Gap) -> tuple[int, int]:
+    """Return the epoch and the layout version of a replica; each is 0 unless it is newer than the backup."""
+    epoch, version = max(one.epoch for one in columns), max(one.layout_version for one in columns)
+    return epoch if forgotten[0] < epoch <= forgotten[1] else 0, version if version > layout.version else 0
 
 
 def judge(
@@ -66,10 +74,6 @@ def judge(
         is_gone = osd in wiped and found == ColumnState("absent", layout_version=found.layout_version) and may_have_had_bytes
         return ColumnState("unknown") if is_gone else found
 
-    def news(columns: Columns) -> tuple[int, int]:
-        epoch, version = max(one.epoch for one in columns), max(one.layout_version for one in columns)
-        return epoch if forgotten[0] < epoch <= forgotten[1] else 0, version if version > layout.version else 0
-
     told = replicas
     replicas = [
         [known_of(osd, column, found) for column, (osd, found) in enumerate(zip(replica.osds, columns, strict=True))]
@@ -79,18 +83,22 @@ def judge(
     is_nowhere = all(one.state == "absent" for at in left for one in told[at])
     if not left or (is_nowhere and any(one.is_deleted for columns in told for one in columns)):
         return Verdict(is_lost=True)
-    known = {at: news(columns) for at, columns in left.items() if all(one.state != "unknown" for one in columns)}
+    known = {at: _news(found, layout, forgotten) for at, found in left.items() if all(one.state != "unknown" for one in found)}
     # One object server's word is enough: the others may have been down, and nothing is destroyed because of it.
     is_unlinked = any(forgotten[0] < one.unlinked_epoch <= forgotten[1] for columns in told for one in columns)
+    is_unlinked |= bool(inode.flags & UNLINKED)
+    if not known and is_nowhere and (len(left) < len(replicas) or not has_equal_replica):
+        return Verdict(is_lost=True)
+    verdict = Verdict(is_lost=is_unlinked, is_unlinked=is_unlinked)
     if not known:
-        return Verdict(is_lost=is_unlinked or (is_nowhere and (len(left) < len(replicas) or not has_equal_replica)))
+        return verdict
     best = max(known, key=lambda at: (known[at], sum(one.length for one in left[at])))
     (epoch, version), columns = known[best], left[best]
     current = {at for at in left if known.get(at, (0, 0)) == known[best]}
     outdated = tuple(osd for at, replica in enumerate(layout.replicas) if at not in current for osd in replica.osds)
-    if is_unlinked:  # its snapshots are read through the same layout
-        return Verdict(outdated, layout_version=version, is_lost=True)
+    # An unlinked file catches up, too: its snapshots are read through its layout, and repair copies no column far beyond its size.
+    verdict = verdict._replace(outdated=outdated, layout_version=version)
     size = layout.size_from_columns(tuple(one.length for one in columns))
     if epoch or (had_writer and size != inode.size):
-        return Verdict(outdated, size, sum(one.blocks for one in columns), version)
-    return Verdict(outdated, layout_version=version)
+        return verdict._replace(size=size, blocks=sum(one.blocks for one in columns))
+    return verdict
