@@ -250,7 +250,7 @@ def test_every_duration_of_typer_takes_every_form(typer_commands, text, seconds)
         **dict.fromkeys(("token life", "invite life"), lambda text: since.life_s(text, 0)),
         **dict.fromkeys(("token session", "invite remove_after", "defaults time", "defaults every"), values.duration_s),
         **{
-            f"{name} time": vo_commands._duration_s
+            f"{name} time": vo_commands.parse_duration
             for name in ("lost-after", "keep", "checkpoint-every", "chain-lifetime", "half-life", "preempt")
         },
     }

@@ -26,6 +26,18 @@ def size(count: float) -> str:
     return f"{count:.1f}{unit}"
 
 
+def parse_duration(text: str, what: str = "") -> float:
+    """Read seconds: 90, 10m, 1h30m, 1:30:00. UsageError names the option `what`, if one is given."""
+    from argparse import ArgumentTypeError
+
+    from xtreemos.aem.definition.values import duration_s
+
+    try:
+        return duration_s(text)
+    except ArgumentTypeError as error:
+        raise UsageError(f"{what}: {error}" if what else str(error)) from error
+
+
 def parse_size(text: str, what: str) -> int:
     """Read bytes: 1048576, 64K, 1.5G; `none` is 0. UsageError names the option `what`."""
     if text.lower() == NO_LIMIT:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 import time
@@ -216,12 +215,7 @@ def rmbackups(
 
 
 def _seconds(duration: str) -> float:
-    from xtreemos.aem.options import duration_s
-
-    try:
-        seconds = duration_s(duration)
-    except argparse.ArgumentTypeError as error:
-        raise UsageError(str(error)) from error
+    seconds = text.parse_duration(duration)
     if seconds <= 0:
         raise UsageError("the time limit must be above 0")
     return seconds

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from xtreemos.cli.common import context
+from xtreemos.cli.common.text_formats import parse_duration
 from xtreemos.errors import RemoteError, Unreachable, UsageError
 from xtreemos.foundation.clocks import moment, span
 
@@ -27,15 +28,9 @@ Within = Annotated[
 
 def seconds_of(within: str | None) -> float | None:
     """Read `--within`. Raises UsageError."""
-    from argparse import ArgumentTypeError
-
-    from xtreemos.aem.options import duration_s
     from xtreemos.node.maintenance import PAUSE_AHEAD_S_MAX
 
-    try:
-        within_s = None if within is None else duration_s(within)
-    except ArgumentTypeError as error:
-        raise UsageError(f"--within: {error}") from error
+    within_s = None if within is None else parse_duration(within, "--within")
     if (within_s or 0) > PAUSE_AHEAD_S_MAX:
         raise UsageError(f"--within is at most {PAUSE_AHEAD_S_MAX // 86400} days")
     return within_s

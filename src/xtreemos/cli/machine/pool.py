@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentTypeError
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -39,13 +38,9 @@ def _call(method: str, vo: str | None, **params: Any) -> Any:
 
 
 def _seconds(setting: str, given: str) -> int:
-    from xtreemos.aem.options import duration_s
     from xtreemos.node.config import POOL_S_MAX, POOL_S_MIN
 
-    try:
-        seconds = int(duration_s(given))
-    except ArgumentTypeError as error:
-        raise UsageError(f"{_OPTIONS[setting]}: {error}") from error
+    seconds = int(text.parse_duration(given, _OPTIONS[setting]))
     if not POOL_S_MIN[setting] <= seconds <= POOL_S_MAX:
         raise UsageError(f"{_OPTIONS[setting]} takes {span(POOL_S_MIN[setting])} to {span(POOL_S_MAX)}")
     return seconds

@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from argparse import ArgumentTypeError
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from xtreemos.aem.options import duration_s
 from xtreemos.aem.scheduling.model import memory_text
+from xtreemos.cli.common.text_formats import parse_duration
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
 from xtreemos.names import login_node_of, personal_node
@@ -32,10 +31,7 @@ IDLE_S_MIN: Final = 10
 
 
 def _idle_s(text: str | None) -> float:
-    try:
-        idle_s = duration_s("5m" if text is None else text)
-    except ArgumentTypeError as error:
-        raise UsageError(f"--idle: {error}") from error
+    idle_s = parse_duration("5m" if text is None else text, "--idle")
     if idle_s < IDLE_S_MIN:
         raise UsageError(f"--idle is at least {IDLE_S_MIN}s", "a pilot would end before its first job arrives")
     return idle_s

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import time
-from argparse import ArgumentTypeError
 from typing import Annotated, Any
 
 import typer
@@ -13,6 +12,7 @@ import typer
 from xtreemos.aem.agent.login.default import default_vo, set_default
 from xtreemos.cli.common import context, vo_members
 from xtreemos.cli.common.confirmation import Yes, confirm, is_attended
+from xtreemos.cli.common.text_formats import parse_duration
 from xtreemos.cli.vo import (
     applications,
     audit,
@@ -382,15 +382,6 @@ def renew(
     _print(answer, as_json, f"VO {name} {what} until {moment(answer['until'])}")
 
 
-def _duration_s(text: str) -> float:
-    from xtreemos.aem.options import duration_s
-
-    try:
-        return duration_s(text)
-    except ArgumentTypeError as error:
-        raise UsageError(str(error), "") from None
-
-
 @app.command("lost-after")
 def lost_after(
     time: Annotated[str | None, typer.Argument(metavar="TIME", help="30s to 30d, such as 15m or 2h; administrators of the VO set it.")] = None,
@@ -401,7 +392,7 @@ def lost_after(
     from xtreemos.aem.detached.model import GONE_S
 
     def work() -> None:
-        answer = _cda("settings", {}, vo) if time is None else _cda("set_settings", {"lost_after_s": _duration_s(time)}, vo)
+        answer = _cda("settings", {}, vo) if time is None else _cda("set_settings", {"lost_after_s": parse_duration(time)}, vo)
         _print({"lost_after_s": answer["lost_after_s"]}, as_json, f"jobs end as lost when their machine was unreachable for {span(answer['lost_after_s'] or GONE_S)}")
 
     context.guarded(work)
@@ -417,7 +408,7 @@ def keep(
     """Show or set the checkpoint interval of jobs that have `--checkpoint-every` without a time."""
 
     def work() -> None:
-        wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
+        wanted = {"keep_s": None if time in (None, "auto") else parse_duration(time)}
         keep_s = (_cda("settings", {}, vo) if time is None else _cda("set_settings", wanted, vo)).get("keep_s")
         _print({"keep_s": keep_s}, as_json, f"jobs with --checkpoint-every are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
 
@@ -438,7 +429,7 @@ def chain_lifetime(
         from xtreemos.vo.cda.core.job_credentials import chain_lifetime_s
         from xtreemos.vo.model import CHAIN_S_MAX, JobSettings
 
-        wanted_s = None if time in (None, "default") else 0.0 if time == "off" else _duration_s(time)
+        wanted_s = None if time in (None, "default") else 0.0 if time == "off" else parse_duration(time)
         if wanted_s is not None and wanted_s > CHAIN_S_MAX:
             raise UsageError(f"a chain lives at most {span(CHAIN_S_MAX)}", "write for example 90d")
         settings = _cda("settings", {}, vo)
@@ -466,7 +457,7 @@ def half_life(
         from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S
         from xtreemos.names import HALF_LIVES_S
 
-        wanted_s = None if time in (None, "default") else _duration_s(time)
+        wanted_s = None if time in (None, "default") else parse_duration(time)
         if wanted_s is not None and not HALF_LIVES_S[0] <= wanted_s <= HALF_LIVES_S[1]:
             raise UsageError(f"the half-life must be from {span(HALF_LIVES_S[0])} to {span(HALF_LIVES_S[1])}", "write for example 7d")
         settings = _cda("settings", {}, vo)
@@ -493,7 +484,7 @@ def preempt(
         if time is not None:
             if "preempt_s" not in settings:
                 raise UsageError("a core node of the VO is of an earlier release, which has no preemption", "upgrade all core nodes")
-            settings = _cda("set_settings", {"preempt_s": None if time == "off" else _duration_s(time)}, vo)
+            settings = _cda("set_settings", {"preempt_s": None if time == "off" else parse_duration(time)}, vo)
         wait_s = settings.get("preempt_s")
         text = f"a job that has waited for {span(wait_s)} may preempt jobs with --checkpoint-every" if wait_s else "no job is preempted"
         _print({"preempt_s": wait_s}, as_json, text)
@@ -611,19 +602,16 @@ def resource_invite(
 
 def _transient_terms(remove_after: str | None, life: str | None, count: int | None) -> dict[str, int]:
     from xtreemos.aem.agent.commands.since import life_s
-    from xtreemos.aem.options import duration_s
     from xtreemos.vo.model import TRANSIENT_COUNT_MAX
 
     try:
         return {
-            "transient_s": int(duration_s("10m" if remove_after is None else remove_after)),
+            "transient_s": int(parse_duration("10m" if remove_after is None else remove_after)),
             "life_s": int(life_s("90d" if life is None else life, time.time())),
             "count": TRANSIENT_COUNT_MAX if count is None else count,
         }
     except UsageError as error:
         context.fail(error)
-    except ArgumentTypeError as error:
-        context.fail(UsageError(str(error), ""))
 
 
 def join_lines(token: str, count: int, *, core: bool = False) -> str:

@@ -7,7 +7,6 @@ import io
 import secrets
 import sys
 import time
-from argparse import ArgumentTypeError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -321,18 +320,15 @@ def robot_token(
 ) -> None:
     """Print a new token, which the robot gives to `xos login --password-stdin` (administrators)."""
     from xtreemos.aem.agent.commands.since import life_s
-    from xtreemos.aem.options import duration_s
     from xtreemos.foundation import filescope
     from xtreemos.vo.client.member_calls import ask_new
 
     if len(note) > 80 or any(one < " " for one in note):
         context.fail(UsageError("--note takes one line of at most 80 characters, without control characters"))
     try:
-        times = {"life_s": int(life_s(life, time.time())), "session_s": int(duration_s(session))}
+        times = {"life_s": int(life_s(life, time.time())), "session_s": int(text.parse_duration(session))}
     except UsageError as error:
         context.fail(error)
-    except ArgumentTypeError as error:
-        context.fail(UsageError(str(error), ""))
     name, vo = member_of(name, vo)
     params: dict[str, Any] = {"user": name, "note": note, **times}
     params |= {"files": filescope.joined(files)} if files else {}

@@ -28,6 +28,14 @@ def test_what_is_no_size_is_told_with_its_option(text):
         text_formats.parse_size(text, "--bytes")
 
 
+def test_a_duration_is_read_or_refused_with_its_option():
+    assert text_formats.parse_duration("1h30m") == 5400
+    with pytest.raises(UsageError, match=r"^--idle: 'soon' is no duration"):
+        text_formats.parse_duration("soon", "--idle")
+    with pytest.raises(UsageError, match=r"^'soon' is no duration"):
+        text_formats.parse_duration("soon")
+
+
 @pytest.mark.parametrize("text", ["0", "0K", "0.5"])
 def test_a_limit_of_0_is_refused_for_the_servers_would_take_it_for_none(text):
     with pytest.raises(UsageError, match="--bytes cannot be 0"):
