@@ -13,8 +13,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from xtreemos.aem import released_texts
+from xtreemos.aem import gpu_use, released_texts
 from xtreemos.aem.detached_options import Change, FlowStep
+from xtreemos.aem.gpu_use import GpuUse
 from xtreemos.aem.jobspec import Ancestor, parents_in
 from xtreemos.errors import EXIT_TRY_LATER
 from xtreemos.foundation.clocks import span
@@ -199,6 +200,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """What has become of its amendments. Listings leave it out."""
     cpu_s: float = 0.0
     memory_bytes: int = 0
+    gpu_use: GpuUse | None = None
+    """Of a live job with cards, or as a sum over parts. Read `gpus_used`, which also knows that of an ended job."""
     pids: int = 0
     moves: int = 0
     always: bool = False
@@ -355,6 +358,16 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         age = f"checkpoint {span(max(0.0, now_at - self.checkpoint_at))} ago"
         return f"{age}, and no newer one: {self.checkpoint_trouble}" if self.checkpoint_trouble else age
 
+    @property
+    def gpus_used(self) -> GpuUse | None:
+        """The use of the job's cards; None if it has none, has not started, or has ended without a record of them."""
+        if self.has_ended:
+            use = gpu_use.decoded((self.exit or {}).get(gpu_use.FIELD)) if self.gpu_use is None else self.gpu_use
+            return use and use.ended()
+        if self.gpu_use is None and self.started_at and self.state != "queued" and self.limits and self.limits.gpus:
+            return GpuUse(self.limits.gpus * self.limits.nodes)  # its node is of an earlier release, or does not answer
+        return self.gpu_use
+
     def having(self, **fields: Any) -> JobStatus:
         """Return a copy in which these fields are known, with these values."""
         return msgspec.structs.replace(self, reported=_union(self.reported, tuple(fields)), **fields)
@@ -483,7 +496,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 _FIELDS: Final = frozenset(JobStatus.__struct_fields__) - {"reported", "newer", "fold"}
 _OF_PLAIN_END: Final = frozenset({"job", "user", "name", "state", "node", "submitted_at", "started_at", "outcome", "exit", "seq"})
 """The keys of most views in a folded listing. They are decoded by a short way."""
-_NESTED: Final = ("before", "ancestors", "step", "limits")
+_NESTED: Final = ("before", "ancestors", "step", "limits", "gpu_use")
 
 
 @functools.lru_cache(64)  # all jobs of a listing share a few sets of fields
@@ -513,6 +526,12 @@ class Guest(msgspec.Struct, frozen=True):
     cpus: float | None = None
     memory_bytes: int | None = None
     gpus: int = 0
+
+
+def gpu_use_of_parts(parts: Collection[JobStatus]) -> dict[str, GpuUse]:
+    """Return the field on the cards of a whole parallel job; none if it has no cards."""
+    use = gpu_use.combined(one.gpus_used for one in parts)
+    return {gpu_use.FIELD: use} if use else {}
 
 
 def protection_of_parts(parts: Collection[JobStatus]) -> dict[str, Any]:

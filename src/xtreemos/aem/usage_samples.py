@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 import msgspec
 
 from xtreemos.aem.end_message import plain
+from xtreemos.aem.gpu_use import CardHistory, GpuUse, Reading, combined
 from xtreemos.errors import UsageError
 
 POINTS_MAX = 120
@@ -71,6 +72,7 @@ class UsageHistory(msgspec.Struct):
     """The usage samples, metrics and events of one attempt.
 
     `processes`: the busiest ones, by a key that only their node understands. `events`: the latest ones, as (time, text).
+    `cards`: its GPUs by UUID, in the order in which the job numbers them.
     """
 
     every_s: float = 1.0
@@ -78,6 +80,7 @@ class UsageHistory(msgspec.Struct):
     processes: dict[str, Process] = {}
     metrics: dict[str, Metric] = {}
     events: list[tuple[float, str]] = []
+    cards: dict[str, CardHistory] = {}
 
     def is_due(self, now_at: float) -> bool:
         """Tell whether it is time for the next point."""
@@ -92,10 +95,23 @@ class UsageHistory(msgspec.Struct):
         busiest = sorted(self.processes, key=lambda key: (self.processes[key].points[-1].cpu_s, key in processes), reverse=True)
         for key in busiest[PROCESSES_MAX:]:
             del self.processes[key]
+        for card in self.cards.values():
+            card.add_point(whole.at)
         if len(self.points) > POINTS_MAX:
             self.every_s *= 2
             for points in (self.points, *(one.points for one in self.processes.values())):
                 del points[-2::-2]
+            for card in self.cards.values():
+                del card.points[-2::-2]
+
+    def add_readings(self, readings: Mapping[str, Reading], since_s: float) -> None:
+        """Take a reading of each of the job's cards, `since_s` after the last ones."""
+        for uuid, reading in readings.items():
+            self.cards.setdefault(uuid, CardHistory()).add(reading, since_s)
+
+    def gpu_use(self) -> GpuUse | None:
+        """Return the use of all cards; None before the first reading."""
+        return combined(card.use() for card in self.cards.values())
 
     def hear(self, words: Sequence[str], now_at: float) -> None:
         """Take the words of `xos event`: each NAME=NUMBER is a figure, the others are a line of text. Raises UsageError, and takes none of them then."""

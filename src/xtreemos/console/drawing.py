@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from xtreemos.aem.flow.picture import Layout, layout
+from xtreemos.aem.gpu_use import CardHistory
 from xtreemos.aem.usage_samples import UsageHistory
 from xtreemos.console.rendering import size
 
@@ -33,7 +34,7 @@ def _plot(title: str, series: Sequence[tuple[float, float]], text: Callable[[flo
 
 
 def plots_of(trail: UsageHistory, peak_bytes: int = 0) -> list[Plot]:
-    """Return the plots of CPU, memory and the job's own figures, as far as they have two points.
+    """Return the plots of CPU, memory, each GPU and the job's own figures, as far as they have two points.
 
     `peak_bytes` is the memory in the job's status, which may come from a moment between the points.
     """
@@ -43,7 +44,23 @@ def plots_of(trail: UsageHistory, peak_bytes: int = 0) -> list[Plot]:
     if len(cores) > 1:
         peak = size(max(peak_bytes, *(point.memory_bytes for point in trail.points)))
         usage = [_plot("CPU", cores, "{:.2f} cores".format, 1.0), replace(_plot("Memory", memory, size), peak=peak)]
+    for number, card in enumerate(trail.cards.values()):
+        usage += _plots_of_card(f"GPU {number}", card)
     return usage + [_plot(name, one.points, "{:g}".format) for name, one in trail.metrics.items() if len(one.points) > 1]
+
+
+def _plots_of_card(title: str, card: CardHistory) -> list[Plot]:
+    use, plots = card.use(), []
+    busy = [(point.at, point.busy) for point in card.points if point.busy is not None]
+    memory = [(point.at, float(point.memory_bytes)) for point in card.points if point.memory_bytes is not None]
+    for name, series, text, top, now, peak in (
+        (title, busy, "{:.0%}".format, 1.0, use.busy, use.busy_max),
+        (f"{title} memory", memory, size, use.capacity_bytes or 0, use.memory_bytes, use.memory_bytes_max),
+    ):
+        if len(series) > 1:
+            last = "unknown" if now is None else text(now)
+            plots.append(replace(_plot(name, series, text, top), last=last, peak=text(peak or 0)))
+    return plots
 
 
 def graph_of(needs: Mapping[str, Sequence[str]]) -> Layout:

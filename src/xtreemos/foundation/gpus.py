@@ -113,6 +113,15 @@ def has_free(facts: Mapping[str, Any], kind: str) -> bool:
     return any(card.kind == kind and card.uuid not in reported_busy(facts) for card in reported(facts))
 
 
+def free_and_lent(facts: Mapping[str, Any]) -> tuple[int | None, int]:
+    """Return how many of a node's cards are free, and how many it lends. A node of an earlier release does not say the former."""
+    if CARDS not in facts:
+        count = facts.get("gpus")
+        return (None, count) if type(count) is int and 0 < count <= GPUS_MAX else (0, 0)
+    lent = {card.uuid for card in reported(facts)}
+    return len(lent.difference(reported_busy(facts))), len(lent)
+
+
 def choose(cards: Iterable[Card], busy: Collection[str], count: int, wanted: str = "") -> list[Card]:
     """Return up to `count` free cards of one vendor that match.
 

@@ -126,6 +126,8 @@ class Job:
     """When the last periodic checkpoint of a running job was made; None if it has none."""
     checkpoint_trouble: str = ""
     """Why a job with periodic checkpoints has none, or no newer one."""
+    gpu_use: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """The use of its cards, as `gpu_use` in `xos stat --json` has it; empty if it has none, or its node has not reported it."""
 
     @property
     def name(self) -> str:
@@ -199,6 +201,7 @@ def job_of(row: Mapping[str, Any]) -> Job:
         user_s=record.get("user_s"),
         system_s=record.get("system_s"),
         memory_bytes=row.get("memory_bytes") or 0,
+        gpu_use=use if isinstance(use := row.get("gpu_use") or record.get("gpu_use"), dict) else {},
         notes=notes,
         part=part,
         paused_s=row.get("paused_s") or 0.0,

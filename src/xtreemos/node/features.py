@@ -59,6 +59,7 @@ from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.files.timeouts import FileTimeouts
 from xtreemos.node.folders.service import OwnerFolders
+from xtreemos.node.gpus.sampling import CardSampler
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.health.script import HealthScript
 from xtreemos.node.health.service import Health
@@ -217,7 +218,7 @@ class Features:
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,
             self.ssh,
-            self.samples,
+            *self.samplers,
             self.metering.readings,
             self.metering,
             Processes(jobs),
@@ -517,6 +518,7 @@ class Features:
             has_files=self._has_grid_files,
         )
         self.samples = Samples(jobs)
+        self.samplers: list[Component] = [self.samples, CardSampler(jobs, self.samples.to_change)]
         self.metering = Metering(node, jobs, self._reserved)
         self.spending = Spending(node.vos, jobs)
         self.capping = CapEnforcer(node.vos, self.detached.by_vo)

@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from xtreemos.aem.gpu_use import CardHistory
 from xtreemos.node.config import NodeConfig, metrics_at
 from xtreemos.node.context import Node
 from xtreemos.node.health import verdict
@@ -35,6 +36,7 @@ HEAD_CALLS_PER_S = 10
 OPEN_MAX = 16
 _OF_VO = ("node", "vo")
 _OF_JOB = (*_OF_VO, "user", "id", "program")
+_OF_CARD = (*_OF_JOB, "gpu")
 _OF_OSD = (*_OF_VO, "osd")
 _OF_SITE = (*_OF_VO, "site")
 
@@ -50,10 +52,18 @@ class Family(NamedTuple):
 FAMILIES = {
     "xos_node_slots": Family("gauge", "The number of jobs that this node runs at most at a time.", ("node",)),
     "xos_node_jobs": Family("gauge", "Jobs that run on this node."),
+    "xos_node_gpus": Family("gauge", "GPUs that this node lends.", ("node",)),
+    "xos_node_gpus_booked": Family("gauge", "GPUs of this node that jobs have booked.", ("node",)),
     "xos_job_start_time_seconds": Family("gauge", "When the job's attempt started, seconds since 1970.", _OF_JOB),
     "xos_job_cpu_seconds_total": Family("counter", "CPU time of all processes of a job.", _OF_JOB),
     "xos_job_memory_bytes": Family("gauge", "Memory of all processes of a job.", _OF_JOB),
     "xos_job_io_bytes_total": Family("counter", "Bytes that the processes of a job have read and written.", _OF_JOB),
+    "xos_job_gpu_busy_ratio": Family(
+        "gauge", "How busy a GPU of a job is, from 0 to 1. A GPU's figure is missing while its driver does not give it.", _OF_CARD
+    ),
+    "xos_job_gpu_idle_seconds": Family("gauge", "For how long a GPU of a job has computed nothing.", _OF_CARD),
+    "xos_job_gpu_memory_bytes": Family("gauge", "Used memory of a GPU of a job.", _OF_CARD),
+    "xos_job_gpu_memory_size_bytes": Family("gauge", "Size of the memory of a GPU of a job.", _OF_CARD),
     "xos_job_value": Family("gauge", "The latest value that a job has reported with xos event.", (*_OF_JOB, "name")),
     "xos_fs_up": Family(
         "gauge", "1 if this node's mount reports on the files of the VO; without that the other xos_fs figures are missing."
@@ -118,6 +128,8 @@ def _samples(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> Iterable[
     live = [one for one in jobs.live.values() if one.exit is None and one.attempt != SANDBOX and not one.arrives]
     count = Counter(one.vo for one in live)
     yield "xos_node_slots", {"node": jobs.node}, jobs.slots
+    yield "xos_node_gpus", {"node": jobs.node}, len(jobs.ledger.lent_cards())
+    yield "xos_node_gpus_booked", {"node": jobs.node}, len(jobs.ledger.busy_cards())
     for vo in dict.fromkeys((*config.vos, *count)):
         yield "xos_node_jobs", {"node": jobs.node, "vo": vo}, count[vo]
     for one in {one.job: one for one in live}.values():
@@ -131,6 +143,19 @@ def _samples(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> Iterable[
             yield "xos_job_io_bytes_total", labels, point.io_bytes
         for name, metric in trail.metrics.items() if trail else ():
             yield "xos_job_value", {**labels, "name": name}, metric.last
+        for uuid, card in trail.cards.items() if trail else ():
+            yield from card_samples({**labels, "gpu": uuid}, card)
+
+
+def card_samples(labels: Mapping[str, str], card: CardHistory) -> Iterable[Sample]:
+    """Return those figures of a job's card that are known now. Pure."""
+    figures = {
+        "xos_job_gpu_busy_ratio": card.last.busy,
+        "xos_job_gpu_idle_seconds": None if card.last.busy is None else card.idle_s,
+        "xos_job_gpu_memory_bytes": card.last.memory_bytes,
+        "xos_job_gpu_memory_size_bytes": card.capacity_bytes,
+    }
+    return [(name, labels, value) for name, value in figures.items() if value is not None]
 
 
 def file_samples(node: str, vo: str, report: Report | None) -> Iterable[Sample]:

@@ -71,7 +71,7 @@ class RootlessFeatures(Features):
             self.fencing,
             self.reconciler,
             self.detached,
-            self.samples,
+            *self.samplers,
             Processes(jobs),
             self.homes,
             BatchTmpdirs(),

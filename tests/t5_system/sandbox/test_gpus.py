@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kits import images
+from kits import console, images
 from kits.grid import own_lab, until
 from kits.images import file, layer, link
 from xtreemos.lab.gpus import FOLDER, LIBRARIES, MAJOR, VERSION
+from xtreemos.names import job_number
 
 pytestmark = [
     pytest.mark.root,
@@ -122,6 +123,31 @@ def test_tasks_parts_and_workers_book_their_own_cards_and_drivers_none(grid):
         "import glob, xtreemos.futures as f\nwith f.Grid(1, gpus=2) as g: print(len(g.submit(glob.glob, '/dev/nvidia?').result()))"
     )
     assert grid.out(f"cd; {grid.python} -", stdin=script.encode()) == "2\n"
+
+
+def test_people_see_the_free_cards_and_what_a_job_does_with_its_own(grid):
+    def stat(job):
+        return json.loads(grid.out(f"xos stat --json {job}"))
+
+    (small, large), use = uuids(grid), grid.file("n2", f"{FOLDER}/cards-use")
+    use.write_text(f"{small} 80 2048\n{large} -3 1024\n")  # the large card does not support the first figure
+    (job,) = sub(grid, "--node n2 --gpus 1 -- sleep 1000")
+    (both,) = sub(grid, f"--node n1 --gpus 2 -- {HOLD}")
+    until(lambda: (stat(job)["gpu_use"] or {}).get("busy") == 0.8, "the card has been read")
+    cards = until(lambda: stat(both)["gpu_cards"], "both cards have been read")
+    assert ",".join(card["uuid"] for card in cards) == first_line(grid, both).split()[0]
+    assert [line.split()[5] for line in grid.out("xos nodes").splitlines()] == ["GPUS", "0/2", "1/2"]
+    grid.out(f"xos kill -9 {both}")
+    (parallel,) = sub(grid, "--nodes 2 --each --gpus 1 -- sleep 1000")
+    with console.running(grid) as web:
+        assert "now 80%, mean 80%, peak 80%" in web.get(f"/jobs/{job}").text
+        assert "of 2 booked" in web.get("/machines").text
+    until(lambda: (stat(parallel)["gpu_use"] or {}).get("memory_bytes") == 1 << 30, "the cards of both parts have been read")
+    grid.out(f"xos kill {job} {parallel}; xos wait {job} {parallel}; true")
+    use.unlink()
+    assert "2 booked; busy: unknown\n         memory: mean 1.0G, peak 1.0G of" in grid.out(f"xos stat {parallel}")
+    assert "GPU Utilization: mean 80%, peak 80%" in grid.out(f"xos batch slurm seff {job_number(job)}")
+    until(lambda: grid.sh("pgrep -f 'nvml[.]py --use'", user=None, node="n2").returncode, "NVML's process has ended")
 
 
 def test_each_task_of_srun_is_told_the_cards_of_its_own_node(grid):

@@ -67,7 +67,23 @@ def _efficiency(job: Job) -> list[str]:
         f"Job Wall-clock time: {clock(job.elapsed_s, padded=True)}",
         f"Memory Utilized: {_size(job.memory_bytes)}",
         f"Memory Efficiency: {of_memory}",
+        *_of_gpus(job),
         *([] if job.state.is_end else ["WARNING: the job has not ended, so its memory is the present use and not the peak."]),
+    ]
+
+
+def _of_gpus(job: Job) -> list[str]:
+    """Slurm's report has no such lines, so they follow all of its own."""
+    from xtreemos.aem import gpu_use  # it imports msgspec, without which the other batch commands start faster
+
+    if (use := gpu_use.decoded(job.gpu_use or None)) is None:
+        return ["GPU Utilization: unknown", "GPU Memory Utilized: unknown"] if tables.figure(job, "gpus") else []
+    idle = use.idle_text(has_ended=job.state.is_end)
+    return [
+        f"GPUs: {use.count}",
+        f"GPU Utilization: {use.busy_text(has_ended=job.state.is_end)}",
+        f"GPU Memory Utilized: {use.memory_text(_size, has_ended=job.state.is_end)}",
+        *([f"WARNING: {idle}."] if idle else []),
     ]
 
 

@@ -19,6 +19,7 @@ import msgspec
 
 from xtreemos.aem.detached.migration import MovedTo
 from xtreemos.aem.detached_options import Change, FlowStep, Priority
+from xtreemos.aem.gpu_use import GpuUse
 from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.scheduling.fairshare import SavedUse
@@ -438,6 +439,7 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
     user_s: _Seconds = 0.0
     system_s: _Seconds = 0.0
     rss_bytes_max: _Size = 0
+    gpu_use: GpuUse | None = None
     code: Annotated[int, msgspec.Meta(ge=0, le=255)] = 0
 
 

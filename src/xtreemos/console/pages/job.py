@@ -12,13 +12,14 @@ import msgspec
 from aiohttp import web
 
 from xtreemos.aem import redirect
+from xtreemos.aem.agent.commands.listings import with_parts
 from xtreemos.aem.agent.runs.control.details import JobDetails, why_there
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import drawing, guards, jobrows, listings, outputfiles
 from xtreemos.console.output import Outputs
 from xtreemos.console.pages.files import MOUNT
-from xtreemos.console.rendering import plural
+from xtreemos.console.rendering import plural, size
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import XosError
@@ -51,6 +52,7 @@ async def _job(request: web.Request, session: Session) -> View:
     files = await outputfiles.of_job(session, request.app[MOUNT], status) if has_output else []
     logged = details.stderr.rstrip().rpartition("\n")[2]  # has the cause if the job could not open its file
     stderr = files[-1].text if files and files[-1].place and (not logged or logged.startswith(redirect.NOTE)) else details.stderr
+    gpu_use = (with_parts(status, jobs.statuses) if status.parts else status).gpus_used
     return View(
         "job.html",
         status=status,
@@ -60,6 +62,8 @@ async def _job(request: web.Request, session: Session) -> View:
         why=why,
         why_there=why_there(status, details),
         elapsed_s=status.elapsed_s(time.time()),
+        gpu_use=gpu_use,
+        gpu_memory=gpu_use and gpu_use.memory_text(size, has_ended=status.has_ended),
         plots=[] if status.parts else drawing.plots_of(details.trail, status.memory_bytes),
         output=await request.app[OUTPUTS].tail(status.job, status.seq) if has_output else None,
         files=files,

@@ -23,6 +23,7 @@ from xtreemos.console.rendering import utc
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound, XosError
+from xtreemos.foundation import gpus
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.util.grid_clock import off_line
 from xtreemos.xtreemfs.health import ANSWER_S, Report
@@ -46,6 +47,11 @@ class Machine(NamedTuple):
     entry: Mapping[str, Any]
     answer: Candidate | None
     condition: Condition
+
+    @property
+    def cards(self) -> tuple[int | None, int]:
+        """Its free cards and all that it lends."""
+        return gpus.free_and_lent(self.answer.facts if self.answer else {})
 
 
 def condition_of(one: Candidate | None) -> Condition:

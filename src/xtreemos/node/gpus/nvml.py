@@ -1,7 +1,11 @@
-"""A program that prints NVIDIA's cards as JSON. It is a process of its own because NVML can hang, and keeps a replaced driver loaded."""
+"""A program that prints NVIDIA's cards as JSON, or with `--use` how busy they are.
+
+It is a process of its own because NVML can hang, and keeps a replaced driver loaded.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from pathlib import Path
@@ -55,5 +59,33 @@ def main() -> None:
     json.dump({"driver": driver, "library": library, "cards": cards, "trouble": trouble}, sys.stdout)
 
 
+def _reading(uuid: str) -> dict[str, float]:
+    """Return a `gpu_use.Reading`. A figure that the card does not support, or fails to give, is left out."""
+    found = {}
+    with contextlib.suppress(pynvml.NVMLError):
+        percent = pynvml.nvmlDeviceGetUtilizationRates(pynvml.nvmlDeviceGetHandleByUUID(uuid)).gpu
+        if percent <= 100:
+            found["busy"] = percent / 100
+    with contextlib.suppress(pynvml.NVMLError):
+        memory = pynvml.nvmlDeviceGetMemoryInfo(pynvml.nvmlDeviceGetHandleByUUID(uuid))
+        if memory.used <= memory.total:
+            found |= {"memory_bytes": memory.used, "capacity_bytes": memory.total}
+    return found
+
+
+def report_use() -> None:
+    """Answer each line of UUIDs with a line of their readings, until the input ends."""
+    try:
+        pynvml.nvmlInit()
+    except pynvml.NVMLError as error:
+        sys.exit(str(error))
+    for line in sys.stdin:
+        sys.stdout.write(json.dumps({uuid: _reading(uuid) for uuid in line.split()}) + "\n")
+        sys.stdout.flush()
+
+
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:] == ["--use"]:
+        report_use()
+    else:
+        main()

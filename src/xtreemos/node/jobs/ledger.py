@@ -164,6 +164,10 @@ class Ledger:
         """Take the function that returns the GPUs which the owner lends."""
         self._cards = cards
 
+    def lent_cards(self) -> Sequence[gpus.Card]:
+        """Return the GPUs that the owner lends."""
+        return self._cards()
+
     def numa_of(self, uuids: tuple[str, ...]) -> set[int]:
         """Return the NUMA nodes of these cards, where they are known."""
         return {card.numa for card in self._cards() if card.uuid in uuids and card.numa is not None}

@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem.detached.migration import is_preempted
 from xtreemos.aem.detached.model import Cause, Ended, Said, short_name
 from xtreemos.aem.end_message import SENT
+from xtreemos.aem.gpu_use import GpuUse
 from xtreemos.aem.interactive import Confinement
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.signed import peek_spec
@@ -1040,6 +1041,8 @@ class LocalJobs:
         if running.exit is not None:
             cpu_s, memory_bytes = usage_of(running.exit)
             return status.having(cpu_s=cpu_s, memory_bytes=memory_bytes)
+        if running.gpus:
+            status = status.having(gpu_use=running.gpu_use or GpuUse(running.gpus))
         if paused_s := running.suspension.here_s(time.time()):
             status = status.having(paused_s=paused_s)
         with contextlib.suppress(OSError, XosError):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from xtreemos.aem.end_message import SENT
+from xtreemos.aem.gpu_use import GpuUse
 from xtreemos.aem.jobspec import Ancestor, Anchor, Part, Pipes, parents_in
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
@@ -144,6 +145,8 @@ class RunningAttempt:
     """How many cards it books."""
     cards: tuple[str, ...] = ()
     """The UUIDs of the cards that it can open. A program beside a job has that job's cards, and books none."""
+    gpu_use: GpuUse | None = None
+    """The use of the booked cards, once this daemon has sampled them."""
     suspension: Suspension = field(default_factory=Suspension)
     lease: Lease = field(default_factory=Lease, compare=False)
     label: str = ""
@@ -287,6 +290,10 @@ class RunningAttempt:
     def uses_memory(self, anonymous_bytes: int) -> None:
         """Note a sample."""
         self.anonymous_bytes_max = max(self.anonymous_bytes_max, anonymous_bytes)
+
+    def uses_gpus(self, use: GpuUse | None) -> None:
+        """See `gpu_use`."""
+        self.gpu_use = use
 
     @property
     def sampled(self) -> dict[str, int]:

@@ -15,10 +15,12 @@ from xtreemos.aem.agent.runs.control import each_status
 from xtreemos.aem.agent.runs.control.job_names import batch_task_name
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX
+from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.lookahead import PAUSE_AT
 from xtreemos.aem.scheduling.model import node_words, why_withheld
-from xtreemos.aem.status import JobStatus, protection_of_parts
+from xtreemos.aem.status import JobStatus, gpu_use_of_parts, protection_of_parts
+from xtreemos.foundation import gpus
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.signals import signal_name
 from xtreemos.foundation.terminal_text import safe_lines
@@ -100,7 +102,7 @@ def with_parts(driver: JobStatus, others: Sequence[JobStatus]) -> JobStatus:
     if not parts or driver.state != "running":
         return driver
     whole = _job_of_parts(parts)
-    driver = driver.having(**protection_of_parts(parts))
+    driver = driver.having(**protection_of_parts(parts), **gpu_use_of_parts(parts))
     return driver.having(cpu_s=whole.cpu_s, memory_bytes=whole.memory_bytes, node=whole.node, reason=whole.reason)
 
 
@@ -116,6 +118,7 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     live = next((one for one in parts if not one.has_ended), parts[0])  # with --each, the first part may end early
     return live.having(
         **protection_of_parts(parts),
+        **gpu_use_of_parts(parts),
         job=parts[0].job,
         cpu_s=sum(one.cpu_s for one in parts),
         memory_bytes=sum(one.memory_bytes for one in parts),
@@ -328,24 +331,40 @@ def pause_note(facts: Mapping[str, Any], as_text: Callable[[float], str] = momen
     return f"will be paused for maintenance at {as_text(at)}" if isinstance(at, int) and 0 < at < 1 << 35 else ""
 
 
-def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), notes: Mapping[str, str] | None = None) -> str:
-    """Return the listing of `xos nodes`: hints, then attested values if any node has some. `excluded`: nodes outside the user's standing `--on`."""
+def _cards_cell(machines: Sequence[Candidate]) -> str:
+    """Return the free and all cards of a node or a cluster; "" if it has none. A login node states the size of a future pilot."""
+    counts = [gpus.free_and_lent(one.facts) for one in machines if pilots.STATE not in one.facts]
+    if not (lent := sum(lent for _, lent in counts)):
+        return ""
+    return f"{'?' if any(free is None for free, _ in counts) else sum(free or 0 for free, _ in counts)}/{lent}"
+
+
+def nodes_table(
+    nodes: Sequence[Candidate], excluded: Collection[str] = (), machines: Mapping[str, Sequence[Candidate]] | None = None
+) -> str:
+    """Return the listing of `xos nodes`: hints, then attested values if any node has some.
+
+    `excluded`: nodes outside the user's standing `--on`. `machines`: those of each row that stands for a cluster.
+    """
+    machines = machines or {}
+    cards = {one.node: _cards_cell(machines.get(one.node, [one])) for one in nodes}
+    gpus_column = f" {{:>{max(len('GPUS'), *map(len, cards.values()))}}}" if any(cards.values()) else ""
     tags = {one.node: ",".join(one.facts.get("tags", [])) for one in nodes}
     width = max([len("TAGS"), *map(len, tags.values())])
     wide = max([12, *map(len, tags)])
-    lines = [
-        f"{'NODE':<{wide}} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} RELEASE TAGS"
-    ]
+    sizes = f"{'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8}{gpus_column.format('GPUS')}"
+    lines = [f"{'NODE':<{wide}} {sizes} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} RELEASE TAGS"]
     if any(map(attested_of, nodes)):
         lines[0] += " " * (width - len("TAGS")) + " ATTESTED"
     for one in nodes:
         facts = one.facts
         booked = "?" if one.ledger is None else size_text(one.ledger.used.memory_bytes)
         lines.append(
-            f"{one.node:<{wide}} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
+            f"{one.node:<{wide}} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8}"
+            f"{gpus_column.format(cards[one.node] or '-')} "
             f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {booked:>8} {one.release or '?'!s:<7} "
             + (f"{tags[one.node]:<{width}} {_attested_text(one)}" if attested_of(one) else tags[one.node])
-            + (notes or {}).get(one.node, "")
+            + (groups.size_note(machines[one.node]) if one.node in machines else "")
             + ("  outside your standing --on" if one.node in excluded else "")
             + (
                 ""
@@ -368,8 +387,7 @@ def folded_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> 
     if not (machines := groups.by_group(nodes)):
         return nodes_table(nodes, excluded)
     outside = {name for name, own in machines.items() if all(one.node in excluded for one in own)}
-    notes = {name: groups.size_note(own) for name, own in machines.items()}
-    return nodes_table(groups.fold(nodes), (set(excluded) - machines.keys()) | outside, notes)
+    return nodes_table(groups.fold(nodes), (set(excluded) - machines.keys()) | outside, machines)
 
 
 def late_rows(nodes: Sequence[str]) -> str:

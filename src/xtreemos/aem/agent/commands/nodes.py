@@ -21,7 +21,7 @@ def parser() -> options.Parser:
     made = options.command_parser(
         "nodes",
         "List the nodes of the VO. The VO attests site, owner and labels; each node reports its other attributes itself. "
-        "TAKES is the number of further jobs that a node accepts.",
+        "TAKES is the number of further jobs that a node accepts. GPUS shows its free cards and all that it lends.",
     )
     made.add_argument(
         "--all",

@@ -13,6 +13,7 @@ from xtreemos.aem import end_message, options
 from xtreemos.aem.agent.commands.listings import size_text, with_parts
 from xtreemos.aem.agent.runs.control.details import why_there
 from xtreemos.aem.detached.model import NoManager
+from xtreemos.aem.gpu_use import CardHistory, CardPoint
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.usage_samples import Point, UsageHistory
 from xtreemos.foundation.clocks import moment, span
@@ -82,6 +83,8 @@ def _json(status: JobStatus, details: JobDetails) -> dict[str, Any]:
         "why": why_there(status, details),
         "points": _maps(trail.points),
         "processes": processes,
+        "gpu_use": msgspec.to_builtins(status.gpus_used),
+        "gpu_cards": [_card_json(uuid, card, has_ended=status.has_ended) for uuid, card in trail.cards.items()],
         "metrics": metrics,
         "events": trail.events,
         "notices": [(one.at, one.text) for one in details.notices],
@@ -91,7 +94,12 @@ def _json(status: JobStatus, details: JobDetails) -> dict[str, Any]:
     }
 
 
-def _maps(points: list[Point]) -> list[dict[str, Any]]:
+def _card_json(uuid: str, card: CardHistory, *, has_ended: bool) -> dict[str, Any]:
+    use = card.use().ended() if has_ended else card.use()
+    return {"uuid": uuid, **msgspec.structs.asdict(use), "points": _maps(card.points)}
+
+
+def _maps(points: Sequence[Point | CardPoint]) -> list[dict[str, Any]]:
     return [msgspec.structs.asdict(point) for point in points]
 
 
@@ -116,11 +124,13 @@ def page(status: JobStatus, details: JobDetails, now_at: float) -> str:
     if took_s is not None:
         lines.append(f"used     {span(took_s)}, {status.cpu_s:.2f} s of CPU, {size_text(status.memory_bytes)}")
         lines += _against_request(status, took_s, trail)
+    lines += _gpu_lines(status)
     lines += [f"saved    {protection}"] if (protection := status.protection(now_at)) else []
     lines += [f"notice   {moment(one.at)}: {one.text}" for one in details.notices[-EVENTS_SHOWN:]]
     lines += [f"figures  not known: {details.unknown}"] if details.unknown else []
     if trail.points and not status.parts:  # the driver's own processes are not the user's
         lines += ["", *_usage(trail, min(status.started_at or now_at, trail.points[0].at - 0.5))]
+    lines += _card_lines(trail)
     lines += [""] * bool(trail.metrics)
     for name, metric in trail.metrics.items():
         values = [value for _, value in metric.points] + [metric.last] * bool((metric.count - 1) % metric.each)
@@ -145,6 +155,40 @@ def _against_request(status: JobStatus, took_s: float, trail: UsageHistory) -> l
         peak_bytes = max([status.memory_bytes, *(point.memory_bytes for point in trail.points)])
         shares.append(f"{size_text(memory_bytes)} ({peak_bytes / memory_bytes:.0%} used at the peak)")
     return [f"asked    {', '.join(shares)}"] if shares else []
+
+
+def _gpu_lines(status: JobStatus) -> list[str]:
+    """Return the lines on all of a job's cards together."""
+    if (use := status.gpus_used) is None:
+        return []
+    idle = use.idle_text(has_ended=status.has_ended)
+    return [
+        f"gpus     {use.count} booked; busy: {use.busy_text(has_ended=status.has_ended)}",
+        f"         memory: {use.memory_text(size_text, has_ended=status.has_ended)}",
+        *([f"warning  {idle}"] if idle else []),
+    ]
+
+
+def _card_lines(trail: UsageHistory) -> list[str]:
+    """Return a line for each card, with the job's number for it. The figures are the mean use and the peak memory."""
+    count = min(WIDTH, max((len(card.points) for card in trail.cards.values()), default=0))
+    if not count:
+        return []
+    lines = ["", f"{'GPU':>7} {'UUID':<15} {'BUSY':<{count + 8}} MEMORY"]
+    for number, (uuid, card) in enumerate(trail.cards.items()):
+        use, size = card.use(), len(card.points)
+        parts = [card.points[place * size // count : (place + 1) * size // count] for place in range(count)]
+        shares = ([point.busy for point in part if point.busy is not None] for part in parts)
+        busy = [sum(known) / len(known) if known else None for known in shares]
+        memory = [max((point.memory_bytes for point in part if point.memory_bytes is not None), default=None) for part in parts]
+        mean = "unknown" if use.busy_mean is None else f"{use.busy_mean:.0%}"
+        peak = "unknown" if use.memory_bytes_max is None else size_text(use.memory_bytes_max)
+        top = max(use.capacity_bytes or 0, *(one or 0 for one in memory))
+        lines.append(
+            f"{number:>7} {uuid[:15]:<15} {_bars(busy, 0, 1)} {mean:>7} {_bars(memory, 0, top)} {peak:>7}"
+            + ("  idle" if use.idle_count else "")
+        )
+    return lines
 
 
 def _usage(trail: UsageHistory, began_at: float) -> list[str]:

@@ -12,6 +12,9 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from xtreemos.aem import gpu_use
 from xtreemos.aem.detached.model import NAME_CHARS_MAX, PartsEnd, State
 from xtreemos.aem.detached_options import Parts
 from xtreemos.aem.manager.state.node_index import NodeTable, general
@@ -154,4 +157,5 @@ def with_parts(record: dict[str, Any] | None, end: PartsEnd | None) -> dict[str,
         "rss_bytes_max": max(end.rss_bytes_max, usage_of(record)[1]),
         "reason": record.get("reason") or end.reason[:NAME_CHARS_MAX] or None,
         "parts": end.where[:NAME_CHARS_MAX],
+        **({gpu_use.FIELD: msgspec.to_builtins(end.gpu_use)} if end.gpu_use else {}),
     }

@@ -23,7 +23,7 @@ from xtreemos.aem.detached.model import LISTED_S, JobUnknown, NoManager
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
-from xtreemos.aem.status import OF_LISTING, JobStatus, has_lost_data, is_success, protection_of_parts, task_bitmap
+from xtreemos.aem.status import OF_LISTING, JobStatus, gpu_use_of_parts, has_lost_data, is_success, protection_of_parts, task_bitmap
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.util.async_tasks import cancel_all
 from xtreemos.names import array_of, check_job, is_job, without_tasks
@@ -91,6 +91,7 @@ def _with_use_of(driver: JobStatus, parts: Sequence[JobStatus]) -> JobStatus:
     """Return a driver with the use of its last attempt's parts, as their nodes remember it. Pure."""
     last = max(parts, key=lambda one: one.started_at or 0.0).part_of
     parts = [one for one in parts if one.part_of == last]
+    driver = driver.having(**gpu_use_of_parts(parts))
     return driver.having(cpu_s=sum(one.cpu_s for one in parts), memory_bytes=sum(one.memory_bytes for one in parts))
 
 

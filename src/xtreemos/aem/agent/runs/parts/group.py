@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from xtreemos.aem import checkpoint_rules
+from xtreemos.aem import checkpoint_rules, gpu_use
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.runs.foreground.attachment import ENDING_SIGNALS
 from xtreemos.aem.agent.runs.foreground.remote import RemoteRun
@@ -139,6 +139,7 @@ class PartGroup:
             "user_s": sum(float(one.get("user_s") or 0) for one in records),
             "system_s": sum(float(one.get("system_s") or 0) for one in records),
             "rss_bytes_max": sum(int(one.get("rss_bytes_max") or 0) for one in records),
+            "gpu_use": gpu_use.combined(gpu_use.decoded(one.get(gpu_use.FIELD)) for one in records),
         }
 
     # -- its parts -------------------------------------------------------------------------------------------------------
