@@ -17,7 +17,7 @@ FOR_USERS = {
     "run/personal.md": 750,
     "from-slurm.md": 1800,
     "use/programs.md": 1650,
-    "use/queue.md": 1400,
+    "use/queue.md": 1350,
     "use/flows.md": 1200,
     "use/network.md": 1150,
     "use/gpus.md": 900,

@@ -150,7 +150,7 @@ class Departure:
             saving = Saving.FOR_RESTART if is_single and not (spec.retry or running.warning) else Saving.NONE
         return Guest(
             ran_s=time.time() - running.started_at,
-            memory_bytes=0 if saving is Saving.NONE else self._jobs.usage(running).memory_bytes,
+            memory_bytes=0 if saving is Saving.NONE else self._jobs.bytes_to_save(running),
             is_repeatable=spec.retry > 0,
             is_service=running.always,
             saving=saving,

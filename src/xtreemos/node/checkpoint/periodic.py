@@ -124,7 +124,7 @@ class PeriodicCheckpoints(JobHook):
         """Return how long a job's next checkpoint will take; None if it has trouble, or will soon reach its time limit anyway."""
         if (kept := self._kept.get(running.key)) is None or kept.trouble:
             return None
-        cost_s = kept.schedule.expected_cost_s(self._jobs.usage(running).memory_bytes)
+        cost_s = kept.schedule.expected_cost_s(self._jobs.bytes_to_save(running))
         return cost_s if kept.schedule.limit_s - time.monotonic() > FIRST_S + checkpoint_rules.LEAD_COSTS * cost_s else None
 
     async def save_now(self, running: RunningAttempt, stop: Stop) -> None:
@@ -187,10 +187,10 @@ class PeriodicCheckpoints(JobHook):
         return checkpoint_rules.Schedule(due_s, limit_s=now_s + limit_at + frozen_s - now_at, wall_s=limit_at - running.started_at)
 
     def _is_last_due(self, running: RunningAttempt, schedule: checkpoint_rules.Schedule, now_s: float) -> bool:
-        return schedule.is_last_due(now_s, lambda: self._jobs.usage(running).memory_bytes)
+        return schedule.is_last_due(now_s, lambda: self._jobs.bytes_to_save(running))
 
     def _is_near_limit(self, running: RunningAttempt, kept: _Kept) -> bool:
-        cost_s = max(kept.whole_cost_s, self._jobs.usage(running).memory_bytes / checkpoint_rules.SAVED_BYTES_A_SECOND)
+        cost_s = max(kept.whole_cost_s, self._jobs.bytes_to_save(running) / checkpoint_rules.SAVED_BYTES_A_SECOND)
         return kept.schedule.limit_s - time.monotonic() <= FIRST_S + checkpoint_rules.LEAD_COSTS * cost_s
 
     def _folder(self, running: RunningAttempt) -> Path:

@@ -1010,6 +1010,10 @@ class LocalJobs:
         """Return what an attempt's container was made of."""
         return (self.spares.folder if running.spare else self.paths.jobs) / running.container / "bundle"
 
+    def bytes_to_save(self, running: RunningAttempt) -> int:
+        """Return the memory that an attempt uses now, with that of its GPUs."""
+        return self.usage(running).memory_bytes + ((running.gpu_use and running.gpu_use.memory_bytes) or 0)
+
     def usage(self, running: RunningAttempt) -> JobStatus:
         """Return the status of an attempt, with what it uses now."""
         status = JobStatus(
