@@ -612,6 +612,8 @@ a default binding to NUMA nodes also `--map-by core` (seen with 5.0.11). So it b
 """
 UNBOUND_RANKS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 """Without these variables, Open MPI binds the ranks of every job to the node's first cores."""
+WORKERS = "PET_NPROC_PER_NODE"
+"""The default of torchrun's --nproc-per-node."""
 
 
 def core_variables(count: str) -> dict[str, str]:
@@ -626,12 +628,23 @@ def core_variables(count: str) -> dict[str, str]:
     }
 
 
+def card_variables(cards: int, cores: int) -> dict[str, str]:
+    """Return the variables by which torchrun starts one worker for each card, and the workers share the booked cores, if any."""
+    if not cards:
+        return {}
+    return {WORKERS: str(cards)} | ({"OMP_NUM_THREADS": str(max(1, cores // cards))} if cores else {})
+
+
 def carried_env(env: dict[str, str]) -> dict[str, str]:
     """Return the part of a caller's environment that goes with the job by itself, exported shell functions included.
 
-    What a node has told a calling job about its cores does not apply to the new job.
+    What a node has told a calling job about its cores and cards does not apply to the new job.
     """
     told = dict(((core_variables(env["XOS_CPUS"]) | UNBOUND_RANKS).items() | NUMA_RANKS.items()) & env.items()) if "XOS_CPUS" in env else {}
+    if booked := env.get("XOS_GPUS"):
+        cores = int(count) if (count := env.get("XOS_CPUS", "")[:9]).isdecimal() else 0
+        told |= dict(card_variables(booked.count(",") + 1, cores).items() & env.items())
+        told[WORKERS] = ""  # whatever its value, because srun gives each task its own
     return {
         k: "C.UTF-8" if k == "LC_CTYPE" and v == "UTF-8" else v  # a locale of macOS that Linux lacks
         for k, v in env.items()

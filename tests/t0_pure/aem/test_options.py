@@ -14,7 +14,17 @@ from xtreemos.aem.agent.commands.table import split_command
 from xtreemos.aem.agent.ghost.ports import GoTo, Hello, NotMine
 from xtreemos.aem.agent.runs.control.status_query import combine
 from xtreemos.aem.agent.runs.submission.description import environment
-from xtreemos.aem.jobspec import BadSpec, JobSpec, Winsize, carried_env, carried_limits, from_wire, to_wire
+from xtreemos.aem.jobspec import (
+    BadSpec,
+    JobSpec,
+    Winsize,
+    card_variables,
+    carried_env,
+    carried_limits,
+    core_variables,
+    from_wire,
+    to_wire,
+)
 from xtreemos.aem.options import HelpWanted, duration_s, parse, size_bytes
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError, XosError
@@ -222,6 +232,15 @@ def test_a_named_variable_holds_and_one_that_its_caller_lacks_is_not_set():
 def test_what_the_node_says_itself_cannot_be_set(words):
     with pytest.raises(UsageError, match=words[-1].partition("=")[0]):
         parse("sub", [*words, "x"])
+
+
+def test_workers_share_the_cores_and_a_child_job_inherits_neither_number():
+    told = core_variables("8") | card_variables(4, 8)
+    assert (told["PET_NPROC_PER_NODE"], told["OMP_NUM_THREADS"], told["XOS_CPUS"]) == ("4", "2", "8")
+    assert (card_variables(4, 2)["OMP_NUM_THREADS"], card_variables(2, 0), card_variables(0, 8)) == ("1", {"PET_NPROC_PER_NODE": "2"}, {})
+    assert carried_env(told | {"XOS_GPUS": "a,b,c,d"}) == {}
+    assert carried_env(told | {"XOS_GPUS": "a,b,c,d", "OMP_NUM_THREADS": "3"}) == {"OMP_NUM_THREADS": "3"}
+    assert carried_env({"PET_NPROC_PER_NODE": "2"}) == {"PET_NPROC_PER_NODE": "2"}
 
 
 def test_folders_of_path_that_every_node_has_come_first_in_their_order():

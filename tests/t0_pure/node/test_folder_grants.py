@@ -17,7 +17,7 @@ from xtreemos.node.checkpoint.image.model import FolderFile
 from xtreemos.node.checkpoint.image.owner_folders import is_usable
 from xtreemos.node.folders import probes, store
 from xtreemos.node.folders.model import Folder, Shown, choose, keep_notices, misfit
-from xtreemos.node.jobs.sandbox import JOB_PATH, callers_variables
+from xtreemos.node.jobs.sandbox import JOB_PATH, callers_variables, has_nodes_path
 
 DATA = Folder(path="/data", source="/mnt/data", grants={"group:lab@demo": True, "group:guests@demo": False, "other": True})
 
@@ -89,8 +89,20 @@ def test_a_module_comes_with_its_search_paths_or_not_at_all(top, shown, is_kept)
 
 
 def test_libraries_in_the_grids_files_stay_on_the_search_path():
-    env = {"LD_LIBRARY_PATH": "/home/alice.demo/lib:/home/alice/lib:/opt/lib:lib:/xos/demo/tools/lib"}
+    env = {"LD_LIBRARY_PATH": "/home/alice.demo/lib:/home/alice/lib:/srv/lib:lib:/xos/demo/tools/lib"}
     assert callers_variables(job(env=env), [])["LD_LIBRARY_PATH"] == "/home/alice.demo/lib:/xos/demo/tools/lib"
+
+
+def test_installed_software_stays_on_the_search_paths_and_on_its_side_of_the_systems_programs():
+    env = {
+        "PATH": "/usr/local/cuda/bin:/usr/local/bin:/usr/../srv:/usr/bin:/opt/x/bin",
+        "LD_LIBRARY_PATH": "/usr/local/cuda/lib64:/srv",
+    }
+    kept = {"PATH": f"/usr/local/cuda/bin:{JOB_PATH}:/opt/x/bin", "LD_LIBRARY_PATH": "/usr/local/cuda/lib64"}
+    assert callers_variables(job(env=env), []) == kept
+    assert not has_nodes_path(job(env=env), ())
+    assert has_nodes_path(job(env={"PATH": "/usr/local/bin:/usr/bin:/bin:/usr/games"}), ())
+    assert callers_variables(job(env=env | {"LOADEDMODULES": "m", "_LMFILES_": "/apps/m"}), []) == {"PATH": JOB_PATH}
 
 
 def test_a_file_transfer_takes_no_search_path_from_its_caller():

@@ -18,7 +18,7 @@ from pathlib import Path
 from xtreemos.aem import folders
 from xtreemos.aem.definition import legacy
 from xtreemos.aem.definition.labels import BATCH_SYSTEMS, Label
-from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
+from xtreemos.aem.jobspec import JobSpec, card_variables, carried_env, core_variables, is_everywhere
 from xtreemos.foundation.jobd import sandbox
 from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec
 from xtreemos.foundation.network import job_namespaces
@@ -44,13 +44,26 @@ _MADE = ("/proc", "/sys", "/dev", "/run")
 """Made for each job: what is in them is not known before."""
 INNER_INPUT = "/run/xos/input"
 JOB_PATH = folders.with_overrides(f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin")
+_INSTALLED = ("/usr", "/opt")
+"""Software such as /usr/local/cuda lies here. An entry that the node lacks has no effect, so no network disk need be asked."""
 
 
 @functools.lru_cache(maxsize=16)
-def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = ()) -> str:
-    """Return PATH for a program: the caller's folders that are the same on every node or lie in `shown`, then the node's own."""
-    kept = folders.kept_entries(of_caller, lambda one: is_everywhere(one, user, vo) or folders.is_in(one, shown))
-    return folders.with_overrides(":".join([*kept, JOB_PATH]))
+def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = (), installed: tuple[str, ...] = ()) -> str:
+    """Return PATH for a program: the caller's folders that are the same on every node or lie in `shown`, then the node's own.
+
+    The caller's folders in `installed` stay on their side of /usr/bin, so that they hide the same programs as for the caller.
+    """
+    entries, own = folders.kept_entries(of_caller, bool), JOB_PATH.split(":")
+    further = [one for one in entries if folders.is_in(one, installed) and one.rstrip("/") not in own]
+    early = set(further).intersection(entries[: entries.index("/usr/bin")] if "/usr/bin" in entries else entries)
+    kept = [one for one in entries if one in early or is_everywhere(one, user, vo) or folders.is_in(one, shown)]
+    return folders.with_overrides(":".join([*kept, JOB_PATH, *(one for one in further if one not in kept)]))
+
+
+def _installed_for(spec: JobSpec) -> tuple[str, ...]:
+    """An image has software of its own, and the search paths of modules are kept together or not at all."""
+    return () if spec.image is not None or spec.env.get("LOADEDMODULES") else _INSTALLED
 
 
 def missing_for_modules(spec: JobSpec, of_owner: Sequence[str]) -> str:
@@ -78,20 +91,21 @@ def callers_variables(spec: JobSpec, of_owner: Sequence[str]) -> dict[str, str]:
     shown = (*of_owner, *(sandbox.SYSTEM if has_modules else ()))
     if not has_modules and env.get("LOADEDMODULES"):
         env = folders.without_modules(env)
+    installed = _installed_for(spec)
     takes_libraries = has_modules or spec.image is None
     libraries = folders.kept_entries(
         spec.env.get("LD_LIBRARY_PATH", "") if takes_libraries else "",
-        lambda one: folders.is_in(one, shown) or is_everywhere(one, spec.user, spec.vo),
+        lambda one: folders.is_in(one, (*shown, *installed)) or is_everywhere(one, spec.user, spec.vo),
     )
     env |= {"LD_LIBRARY_PATH": ":".join(libraries)} if libraries else {}
-    return env | {"PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo, shown)}
+    return env | {"PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo, shown, installed)}
 
 
 def has_nodes_path(spec: JobSpec, of_owner: tuple[str, ...]) -> bool:
-    """Tell whether a job's PATH is certainly JOB_PATH."""
+    """Tell whether a job's PATH certainly begins with JOB_PATH."""
     if "PATH" in spec.env_named or keeps_modules(spec, of_owner):
         return False
-    return search_path(spec.env.get("PATH", ""), spec.user, spec.vo, of_owner) == JOB_PATH
+    return search_path(spec.env.get("PATH", ""), spec.user, spec.vo, of_owner, _installed_for(spec)).startswith(JOB_PATH)
 
 
 def lacks(folder: str, shown: Mapping[str, str], links: Iterable[str]) -> bool:
@@ -326,9 +340,10 @@ class Sandboxes:
             "SHELL": "/bin/bash",
         }
         named = {name: spec.env[name] for name in spec.env_named if name in spec.env}
-        cores = core_variables(str(math.ceil(spec.cpus))) if spec.cpus else {}
+        cores = math.ceil(spec.cpus or 0)
+        booked = (core_variables(str(cores)) if cores else {}) | card_variables(spec.gpu_count, cores)
         told = {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
-        return cores | callers_variables(spec, of_owner) | ours | named | told
+        return booked | callers_variables(spec, of_owner) | ours | named | told
 
     def _root_of(self, uid: int) -> str:
         """Return the folder that is the root of a user's sandboxes, all read-only: made once, it spares each job twenty folders."""
