@@ -58,6 +58,7 @@ CASES = (
     Case("batch-clients", f"tools/fetch/batch-clients.sh && {T5}/batch/test_batch_clients.py", 90),
     Case("container-engines", f"tools/fetch/container-engines.sh && {OWN_T5}/sandbox/test_containers.py", 15),
     Case("slurm", f"{SLURM_PACKAGES} && tools/fetch/slurm-clients.sh && {T5}/batch/test_batch_slurm.py", 40),
+    Case("gpu-tasks", f"{SLURM_PACKAGES} && tools/fetch/torchrun.sh && {T5}/batch/test_gpu_tasks.py", 40),
     Case("slurm-pilots", f"{SLURM_PACKAGES} && {T5}/batch/test_slurm_pilots.py", 40),
     Case("slurm-page", f"{SLURM_PACKAGES} && {PYTHON} tools/manual/run_tutorial.py --section 'A Slurm partition' docs/run/other-nodes.md", 15),
     Case("slurm-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/node/slurm -k fuzz", 10),

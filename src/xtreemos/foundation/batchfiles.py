@@ -16,7 +16,7 @@ PLACES: Final = '/run/xos/app "${XDG_DATA_HOME:-$HOME/.local/share}/xtreemos/bat
 """Where a job's shell looks for the files, in this order."""
 TMP_PREFIX: Final = "xos-tmp."
 """The TMPDIR of a batch job has this, the job's id, a dot and random letters as its name."""
-_OF_BATCH: Final = ("__init__", "hostlists", "injob", "launcher", "mpi", "options", "slurm_options", "steps")
+_OF_BATCH: Final = ("__init__", "cards", "hostlists", "injob", "launcher", "mpi", "options", "slurm_options", "steps")
 MODULES: Final = (
     "__init__.py",
     "errors.py",

@@ -156,9 +156,27 @@ def test_each_task_of_srun_is_told_the_cards_of_its_own_node(grid):
 
 
 def test_gpus_per_task_gives_each_task_its_own_card(grid):
-    srun = "cd; xos batch slurm srun -w n2 -n2 --gpus-per-task=1 {} printenv CUDA_VISIBLE_DEVICES"
-    assert sorted(grid.out(srun.format("")).split()) == ["0", "1"]
-    assert grid.out(srun.format("--gpu-bind=none")).split() == ["0,1", "0,1"]
+    srun = "cd; xos batch slurm srun --gpus-per-task=1 {} sh -c 'echo $XOS_NODE:$CUDA_VISIBLE_DEVICES:$PET_NPROC_PER_NODE'"
+    assert sorted(grid.out(srun.format("--gpus=4")).split()) == ["n1:0:1", "n1:1:1", "n2:0:1", "n2:1:1"]
+    assert grid.out(srun.format("-w n2 -n2 --gpu-bind=none")).split() == ["n2:0,1:1"] * 2
+
+
+def test_steps_side_by_side_get_different_cards_and_a_third_waits(grid):
+    script = """cd /tmp; mkfifo "$SLURM_TMPDIR/up"; exec 3<>"$SLURM_TMPDIR/up"; echo $SLURM_JOB_GPUS
+    hold() { exec srun -n1 -G1 sh -c 'echo $CUDA_VISIBLE_DEVICES; echo >&3; exec sleep 100'; }
+    hold & read <&3; first=$!; hold & read <&3; second=$!
+    srun -n1 -G1 printenv CUDA_VISIBLE_DEVICES 2>&3 & read said <&3; echo $said; kill $second; wait $!; kill $first"""
+    said = grid.out("cd; cat >steps.sh; xos batch slurm salloc -Q --gres=gpu:2 bash steps.sh", stdin=script.encode())
+    assert said.splitlines() == ["0,1", "0", "1", "srun: waiting for other steps of the job; --overlap shares their GPUs", "1"]
+
+
+def test_a_job_is_told_one_worker_for_each_card_and_keeps_the_path_of_cuda(grid):
+    show = "printenv PET_NPROC_PER_NODE OMP_NUM_THREADS NCCL_MNNVL_ENABLE"
+    run = "PATH=/usr/local/cuda/bin:$PATH xos run --cwd home --gpus 2 --cpus 2"
+    *told, path = grid.out(f"unset OMP_NUM_THREADS; {run} -- {show} PATH").split()
+    assert told == ["2", "1", "0"]
+    assert "/usr/local/cuda/bin" in path.split(":")
+    assert grid.out(f"PET_NPROC_PER_NODE=1 OMP_NUM_THREADS=2 {run} -- {show}").split() == ["1", "2", "0"]
 
 
 def test_what_cannot_be_had_is_said_at_submission(grid):

@@ -35,8 +35,8 @@ def srun(words: Sequence[str], env: Mapping[str, str]) -> int:
     for note in () if chosen.has("--quiet") else chosen.notes():
         print(f"srun: {note}", file=sys.stderr, flush=True)
     folder = Path(env.get("XOS_BATCH_DIR") or "/dev/shm/xos-batch")  # noqa: S108  # each job has its own
-    step_id, hosts = launcher.claim(folder, step, job)
-    tasks = steps.tasks_of(step, job, hosts, step_id, {**env, "SLURM_LAUNCH_NODE_IPADDR": _own_address(job)})
+    step_id, claims = launcher.claim(folder, step, job, is_quiet=chosen.has("--quiet"))
+    tasks = steps.tasks_of(step, job, claims, step_id, {**env, "SLURM_LAUNCH_NODE_IPADDR": _own_address(job)})
     for task in tasks if is_mpi else ():  # by this variable Open MPI would expect a PMI server
         task.env.pop("SLURM_NODELIST", None)
     return launcher.Launch(step, job, tasks, commands, env).run()

@@ -1,7 +1,7 @@
 """Runs the tasks of one step of `srun` inside a job: processes, files, signals and time limits. `steps.py` has the decisions.
 
 Every task is a child process: the program itself, or the remote shell to another part of a parallel job. This process opens the
-files of all tasks. Steps find each other in the job's folder, where `steps/PID` lists the CPUs of each living step; the timer of
+files of all tasks. Steps find each other in the job's folder, where `steps/PID` lists the CPUs and GPUs of each living step; the timer of
 `sbatch --signal` reads the same names.
 """
 
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import IO, Final, NoReturn
 
 from xtreemos.adapters.batch import steps
-from xtreemos.adapters.batch.steps import Allocation, Step, Task
+from xtreemos.adapters.batch.steps import Allocation, Claim, Step, Task
 from xtreemos.errors import EXIT_OUTPUT, UsageError
 from xtreemos.foundation.signals import STEP_PIDS, SUPERVISOR
 from xtreemos.foundation.stdout import confirm
@@ -37,10 +37,12 @@ import json, os, signal, sys
 size, data = int(sys.argv[1]), b""
 while len(data) < size:
     data += os.read(0, size - len(data)) or sys.exit(1)
-argv, env, cwd, pid_file = json.loads(data)
-env.update((name, os.environ[name]) for name in ("XOS_JOB", "XOS_NODE", "XOS_PART", "XOS_GPUS", "PET_NODE_RANK") if name in os.environ)
+argv, env, cwd, pid_file, seen = json.loads(data)
+env.update((name, os.environ[name]) for name in ("XOS_JOB", "XOS_NODE", "XOS_PART", "XOS_GPUS") if name in os.environ)
 cards = "CUDA_VISIBLE_DEVICES"
-if "GPU-" in env.get(cards, "GPU-"):  # UUIDs mean cards of the host of srun; indices are valid on every host
+if seen is not None and cards in os.environ:  # this host may have other names for the job's cards
+    env[cards] = env["SLURM_STEP_GPUS"] = ",".join(os.environ[cards].split(",")[at] for at in seen)
+elif "GPU-" in env.get(cards, "GPU-"):  # UUIDs mean cards of the host of srun
     env.pop(cards, None)
     env.update({cards: os.environ[cards]} if cards in os.environ else {})
 with open(pid_file, "w") as file:
@@ -78,23 +80,26 @@ def _job_clock_s() -> float:
     return time.monotonic() - paused_s()
 
 
-def claim(folder: Path, step: Step, job: Allocation) -> tuple[int, list[int]]:
-    """Wait until the step may start, and register it under this process's id. Return the step's number and its hosts."""
+def claim(folder: Path, step: Step, job: Allocation, *, is_quiet: bool) -> tuple[int, list[Claim]]:
+    """Wait until the step may start, and register it under this process's id. Return the step's number and its claims."""
     (folder / "steps").mkdir(parents=True, exist_ok=True)
+    tells = step.gpus is not None and step.gpus.waits and not is_quiet
     while True:
         with (folder / "step-count").open("a", encoding="ascii") as counter:
             fcntl.flock(counter, fcntl.LOCK_EX)
-            if (hosts := steps.place(step, job, _used(folder, len(job.hosts)))) is not None:
-                cpus = [[host, count * step.cpus_per_task] for host, count in zip(hosts, step.counts, strict=True)]
-                (folder / "steps" / str(os.getpid())).write_text(json.dumps(cpus), encoding="ascii")
+            if (claims := steps.place(step, job, _claimed(folder, len(job.hosts)))) is not None:
+                (folder / "steps" / str(os.getpid())).write_text(json.dumps(claims), encoding="ascii")
                 counter.write(".")
-                return os.fstat(counter.fileno()).st_size, hosts
+                return os.fstat(counter.fileno()).st_size, claims
+        if tells:
+            print("srun: waiting for other steps of the job; --overlap shares their GPUs", file=sys.stderr, flush=True)
+            tells = False
         time.sleep(LOOK_S)
 
 
-def _used(folder: Path, host_count: int) -> list[int]:
-    """Return the CPUs that living steps use on each host, and forget the steps that have ended."""
-    used = [0] * host_count
+def _claimed(folder: Path, host_count: int) -> list[Claim]:
+    """Return what the living steps use, and forget the steps that have ended."""
+    claims = []
     for entry in (folder / "steps").iterdir():
         try:
             is_alive = Path(f"/proc/{entry.name}/stat").read_bytes().rpartition(b") ")[2][:1] != b"Z"
@@ -103,9 +108,8 @@ def _used(folder: Path, host_count: int) -> list[int]:
         if not is_alive:
             entry.unlink()
             continue
-        for host, cpus in json.loads(entry.read_text(encoding="ascii") or "[]"):
-            used[host % host_count] += cpus
-    return used
+        claims += [Claim(host % host_count, *rest) for host, *rest in json.loads(entry.read_text(encoding="ascii") or "[]")]
+    return claims
 
 
 class Launch:
@@ -211,7 +215,7 @@ class Launch:
     def _start(self, task: Task, stdin: int, stdout: int, stderr: int) -> None:
         argv, env, preface = self._commands[task.rank], task.env, b""
         if task.host != self._job.here:
-            preface = json.dumps([argv, env, self._cwd, self._pid_file(task)]).encode()
+            preface = json.dumps([argv, env, self._cwd, self._pid_file(task), task.cards]).encode()
             command = f"PATH=/usr/bin:$PATH exec python3 -I -S -c {shlex.quote(_REMOTE)} {len(preface)}"
             argv = [self._rsh, self._job.hosts[task.host], command]
         piped = subprocess.PIPE if self._step.label else None

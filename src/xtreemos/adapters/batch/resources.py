@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from xtreemos.adapters.batch import hostlists, slurm_options
-from xtreemos.adapters.batch.options import Chosen, number
-from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_of, host_name, node_count, size_bytes
+from xtreemos.adapters.batch import cards, hostlists, slurm_options
+from xtreemos.adapters.batch.options import Chosen
+from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_in, cores_of, host_name, size_bytes
 from xtreemos.errors import UsageError
-from xtreemos.foundation.gpus import reported
+from xtreemos.foundation.gpus import indexes, reported
 from xtreemos.foundation.releases import Feature, query_for
+from xtreemos.jobs.script import Word
 from xtreemos.names import PARTS_MAX, is_reservation
 
-_TOLD: Final = ("--gpus", "--gpus-per-node", "--gpus-per-task", "--cpus-per-gpu")
+_TOLD: Final = (
+    "--gpus",
+    "--gpus-per-node",
+    "--gpus-per-socket",
+    "--gpus-per-task",
+    "--cpus-per-gpu",
+    "--ntasks-per-gpu",
+    "--gpu-bind",
+)
 _ONE_THREAD: Final = {"--hint": ("nomultithread", "compute_bound"), "--threads-per-core": ("1",)}
 _MEMORY: Final = {"--mem": "SLURM_MEM_PER_NODE", "--mem-per-cpu": "SLURM_MEM_PER_CPU", "--mem-per-gpu": "SLURM_MEM_PER_GPU"}
 
@@ -33,24 +43,22 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
     """Return what a job needs. All its nodes get the limits of the first, which has the most tasks. Raises UsageError."""
     named = list(dict.fromkeys(hostlists.expand(chosen.get("--nodelist"))))
     conditions = _conditions(chosen)
-    tasks = _tasks(chosen, named, both([*conditions, *([among(named)] if named else [])]), grid)
-    gpus, types = _gpus(chosen, tasks)
-    if per_gpu := chosen.count("--ntasks-per-gpu") if gpus and not chosen.has("--ntasks") else 0:
-        tasks = [gpus * per_gpu] * len(tasks)
-    per_task, least = chosen.count("--cpus-per-task"), chosen.count("--mincpus")
-    least = max(least, gpus * chosen.count("--cpus-per-gpu") if gpus else 0)
-    cpus = [max(least, (1 if chosen.has("--overcommit") else count) * (per_task or 1)) for count in tasks]
-    is_limited = bool(per_task or least or tasks[0] > 1 or chosen.has("--ntasks") or chosen.has("--ntasks-per-node"))
+    request = cards.request_of(chosen)
+    gpu_query = _gpu_query(chosen, request.types, grid)
+    where = both([*conditions, *([among(named)] if named else [])])
+    tasks, is_counted = _tasks(chosen, request, named, _Candidates(grid, where, gpu_query))
+    gpus, cpus = _gpus(chosen, request, tasks), _cpus(chosen, request, tasks)
+    per_task = cards.cpus_per_task(chosen)
+    is_limited = bool(per_task or chosen.uses("--ntasks", "--ntasks-per-node", "--mincpus"))
+    is_limited = is_limited or tasks[0] > 1 or bool(gpus and chosen.has("--cpus-per-gpu"))
     conditions += [f"gpus>={gpus}"] if gpus else []
     conditions += [among(named)] if len(named) > 1 else []
     if chosen.has("--exclusive"):
         cpus = _whole_nodes(chosen, cpus, conditions, named, grid)
         is_limited = is_limited or cpus[0] > 1
-    variables = {f"SLURM_{key[2:].upper().replace('-', '_')}": chosen.get(key) for key in _TOLD if chosen.has(key)} if gpus else {}
-    variables |= {"SLURM_GPUS_ON_NODE": str(gpus)} if gpus else {}
-    variables |= {"SLURM_GPU_BIND": "none"} if slurm_options.unbinds_gpus(chosen) else {}
+    variables = _gpu_variables(chosen, gpus) if gpus else {}
     variables |= {"SLURM_CPUS_PER_TASK": str(per_task)} if per_task else {}
-    is_counted = bool(per_gpu) or chosen.has("--ntasks") or chosen.has("--ntasks-per-node")
+    variables |= {"SLURM_TRES_PER_TASK": chosen.get("--tres-per-task")} if chosen.has("--tres-per-task") else {}
     variables |= task_count(sum(tasks)) if is_counted else {}  # otherwise a step has one task on each of its own nodes
     variables |= {"SLURM_NTASKS_PER_NODE": chosen.get("--ntasks-per-node")} if chosen.has("--ntasks-per-node") else {}
     memory = None
@@ -66,7 +74,7 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
         "wall_s": slurm_options.time_s(chosen.get("--time", "0")),
         "node": named[0] if len(named) == 1 else None,
         "where": both(conditions),
-        "gpu_query": _gpu_query(chosen, types, grid) if gpus else "",
+        "gpu_query": gpu_query if gpus else "",
         "reservation": _reservation(chosen),
         "options": _smt_options(chosen, grid, has_cpus=is_limited),
     }
@@ -105,9 +113,45 @@ def _conditions(chosen: Chosen) -> list[str]:
     return conditions
 
 
-def _tasks(chosen: Chosen, named: list[str], where: str | None, grid: Grid) -> list[int]:
-    """Return the tasks on each node. Without -N, tasks that do not fit on one node are spread over the fewest that they fit on."""
-    total, per_node = chosen.count("--ntasks"), chosen.count("--ntasks-per-node")
+@dataclass(frozen=True, slots=True)
+class _Candidates:
+    """The nodes that a job may use, and its condition on their cards."""
+
+    grid: Grid
+    where: str | None
+    gpu_query: str
+
+    def sizes(self) -> list[tuple[float, int]]:
+        """Return the cores and the suitable cards of each node."""
+        return [(cores_in(row), self._cards_in(row)) for row in self.grid.nodes(self.where)]
+
+    def _cards_in(self, row: Mapping[str, Any]) -> int:
+        return sum(card.matches(self.gpu_query) for card in reported(row)) if self.gpu_query else int(row.get("gpus") or 0)
+
+
+def _tasks(chosen: Chosen, request: cards.Request, named: list[str], candidates: _Candidates) -> tuple[list[int], bool]:
+    """Return the tasks on each node, and whether their number follows from the options.
+
+    Without -N, tasks and GPUs that do not fit on one node are spread over the fewest that they fit on.
+    """
+    total = chosen.count("--ntasks") or request.tasks_for(request.total)
+    per_node = chosen.count("--ntasks-per-node") or request.tasks_for(request.per_node)
+    counts = _node_counts(chosen, request, named, total=total, per_node=per_node)
+    sizes = candidates.sizes() if len(counts) > 1 else []
+
+    def tasks_on(nodes: int) -> list[int]:
+        return slurm_options.spread(total or nodes * (per_node or 1), nodes)
+
+    def fits(nodes: int) -> bool:
+        cpus, gpus = _cpus(chosen, request, tasks_on(nodes))[0], request.by_node(tasks_on(nodes))[0]
+        return sum(cores >= cpus and suitable >= gpus for cores, suitable in sizes) >= nodes
+
+    nodes = next(filter(fits, counts[: len(sizes)]), counts[0])
+    return tasks_on(nodes), bool(total or per_node or request.per_task or request.tasks_per_card)
+
+
+def _node_counts(chosen: Chosen, request: cards.Request, named: list[str], *, total: int, per_node: int) -> range:
+    """Return the numbers of nodes that the options allow. `total` and `per_node` count tasks, and are 0 if nothing decides them."""
     default = (len(named), len(named)) if named else (1, PARTS_MAX)
     least, most = slurm_options.node_range(chosen.get("--nodes")) if chosen.has("--nodes") else default
     if total and total < least:
@@ -117,42 +161,44 @@ def _tasks(chosen: Chosen, named: list[str], where: str | None, grid: Grid) -> l
         raise UsageError(f"a job has at most {PARTS_MAX} nodes")
     if named and least > len(named):
         raise UsageError(f"--nodelist names {len(named)} of the job's {least} nodes", "name all of them, or use --constraint")
-    most = min(most, PARTS_MAX, len(named) or most, total or least)
+    most = min(most, PARTS_MAX, len(named) or most, total or most, max(least, request.total or total))
+    if request.total and request.per_node:
+        least = most = min(most, max(least, -(-request.total // request.per_node)))
     if total and per_node:
-        if total > most * per_node:
+        if total > most * per_node and chosen.has("--ntasks-per-node"):
             chosen.ignore("--ntasks-per-node", f"{total} tasks do not fit on {most} nodes that way")
         least = min(most, max(least, -(-total // per_node)))
-    if chosen.has("--overcommit"):
-        most = least
-    nodes = node_count(total, chosen.count("--cpus-per-task") or 1, range(least, most + 1), lambda: cores_of(grid, where))
-    return slurm_options.spread(total or nodes * (per_node or 1), nodes)
+    return range(least, (least if chosen.has("--overcommit") else most) + 1)
 
 
-def _gpus(chosen: Chosen, tasks: list[int]) -> tuple[int, set[str]]:
-    """Return how many GPUs each node needs and their types, by values such as `2`, `a100:2` and `gpu:a100:2`."""
-    types = set()
-
-    def count(text: str) -> int:
-        kind, _, last = text.rpartition(":")
-        if kind or not last[:1].isdigit():
-            types.add(kind or last)
-        return number(last, "a count of GPUs") if last[:1].isdigit() else 1
-
-    def total(key: str) -> int:
-        return sum(map(count, filter(None, chosen.get(key).split(","))))
-
-    in_gres = 0
-    for one in filter(None, chosen.get("--gres").split(",")):
-        name, _, rest = one.removeprefix("gres/").removeprefix("gres:").partition(":")
-        if name.startswith("gpu") and name != "gpu":
-            chosen.ignore(f"--gres={one[:80]}", "select GPUs by the tags of their nodes with --constraint")
-        elif name not in ("gpu", "none"):
-            raise UsageError(f"--gres={one[:80]}: the grid knows GPUs only", "say which nodes with --constraint=TAG")
-        in_gres += count(rest or "1") if name == "gpu" else 0
-    return max(in_gres, -(-total("--gpus") // len(tasks)), total("--gpus-per-node"), total("--gpus-per-task") * tasks[0]), types
+def _cpus(chosen: Chosen, request: cards.Request, tasks: list[int]) -> list[int]:
+    """Return the CPUs of each node."""
+    gpus = request.by_node(tasks)[0]
+    least = max(chosen.count("--mincpus"), gpus * chosen.count("--cpus-per-gpu") if gpus else 0)
+    return [max(least, (1 if chosen.has("--overcommit") else count) * (cards.cpus_per_task(chosen) or 1)) for count in tasks]
 
 
-def _gpu_query(chosen: Chosen, types: set[str], grid: Grid) -> str:
+def _gpus(chosen: Chosen, request: cards.Request, tasks: list[int]) -> int:
+    """Return how many GPUs each node books, and warn where that is not what the options say."""
+    request.check(chosen, tasks)
+    needed = request.by_node(tasks)
+    if (booked := needed[0] * len(needed)) > sum(needed):
+        chosen.remark(
+            f"the job books {booked} GPUs instead of {sum(needed)}, because each of its {len(needed)} nodes gets the same number"
+        )
+    if needed[0] and chosen.has("--cpus-per-gpu") and cards.cpus_per_task(chosen):
+        chosen.remark("--cpus-per-gpu and --cpus-per-task exclude each other; the one that gives more CPUs counts")
+    return needed[0]
+
+
+def _gpu_variables(chosen: Chosen, gpus: int) -> dict[str, str]:
+    """Return what a job with GPUs is told of them. Its steps read the binding from these variables."""
+    cards.binding_of(chosen)  # a wrong value must fail the submission, not the first step
+    told = {f"SLURM_{key[2:].upper().replace('-', '_')}": value for key in _TOLD if (value := cards.value_of(chosen, key))}
+    return told | {"SLURM_GPUS_ON_NODE": str(gpus), "SLURM_JOB_GPUS": Word(f'"${{CUDA_VISIBLE_DEVICES:-{indexes(gpus)}}}"')}
+
+
+def _gpu_query(chosen: Chosen, types: frozenset[str], grid: Grid) -> str:
     """Return the condition on cards for a type. Each cluster invents its own types, so one that no card here has is ignored."""
     if not types:
         return ""

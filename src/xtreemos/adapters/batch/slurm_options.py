@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
+from xtreemos.adapters.batch.options import Table, ignored, implied, number, obeyed, refused
 from xtreemos.errors import UsageError
 from xtreemos.foundation import clocks, signals
 
@@ -24,7 +24,9 @@ NICE_MAX: Final = 2147483645
 NICE_DEFAULT: Final = "100"
 PAD_MAX: Final = 10
 SIGNAL_MAX: Final = 64
-LAYOUT: Final = "tasks are not bound to sockets, cores or GPUs"
+TASKS_MAX: Final = 4096
+"""Of one step."""
+LAYOUT: Final = "tasks are not bound to sockets or cores"
 NO_SITE: Final = "the grid has no such setting"
 
 INFO: Final = obeyed("--help --usage, -V --version")
@@ -32,15 +34,16 @@ _SHARED: Final = (
     obeyed("-h --help --usage, -V --version, -Q --quiet, -J --job-name=, -D --chdir=, -t --time=, --signal=, --exclusive[=]"),
     obeyed("-N --nodes=, -n --ntasks=, --ntasks-per-node --tasks-per-node=, -c --cpus-per-task=, --mincpus=, -O --overcommit"),
     obeyed("--mem=, --mem-per-cpu=, --mem-per-gpu=, --tmp=, -w --nodelist=, -x --exclude=, -C --constraint=, --reservation="),
-    obeyed("--gpu-bind=, --hint=, --threads-per-core="),
+    obeyed("--gpus-per-socket=, --sockets-per-node=, --tres-per-task=, --gpu-bind=, --hint=, --threads-per-core="),
     obeyed("-G --gpus=, --gpus-per-node=, --gpus-per-task=, --gres=, --cpus-per-gpu=, --ntasks-per-gpu=, -m --distribution="),
     obeyed("-M --clusters --cluster=, -b --begin=, -d --dependency="),
     obeyed("-p --partition=, -A --account=, -q --qos=, --comment=, --wckey=", "the name is only recorded"),
     implied("-s --oversubscribe --share, --use-min-nodes"),
     ignored("--mail-user=", "mail goes only to your address in the VO"),
     ignored("--priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
-    ignored("--mem-bind --mem_bind=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
-    ignored("--cores-per-socket=, --sockets-per-node=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
+    ignored("--mem-bind --mem_bind=, --gres-flags=, -B --extra-node-info=", LAYOUT),
+    ignored("--tres-bind=", "use --gpu-bind"),
+    ignored("--cores-per-socket=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
     ignored("--cpu-bind --cpu_bind=, -S --core-spec=, --thread-spec=", LAYOUT),
     ignored("--contiguous, --spread-job, --switches=, --network=", "the scheduler prefers nodes in one network by itself"),
     ignored("--acctg-freq=, --cluster-constraint=, --cpu-freq=, --gpu-freq=, --delay-boot=, --reboot, --mcs-label=", NO_SITE),
@@ -59,7 +62,6 @@ _SHARED: Final = (
     refused("--container-remap-root", "a job runs as the user who submits it"),
     refused("--uid=, --gid=", "a job runs as the user who submits it"),
     refused("-F --nodefile=", "use --nodelist"),
-    refused("--gpus-per-socket=, --tres-per-task=", "use --gpus-per-node, --gpus-per-task or --cpus-per-task"),
     refused("--het-group=", "all nodes of a job get the same resources"),
 )
 _FILES: Final = obeyed("-o --output=, -e --error=, -i --input=, --open-mode=, --export=, --test-only")
@@ -132,7 +134,7 @@ SRUN: Final = Table(
 _SAME_NAME: Final = (
     "ACCOUNT CLUSTERS CONSTRAINT CONTAINER CPUS_PER_GPU DISTRIBUTION ERROR EXCLUSIVE EXPORT GPUS GPUS_PER_NODE GPUS_PER_TASK GRES HINT "
     "IGNORE_PBS INPUT JOB_NAME MEM_PER_CPU MEM_PER_GPU NO_REQUEUE OPEN_MODE OUTPUT OVERCOMMIT PARTITION QOS REQUEUE RESERVATION SIGNAL "
-    "WAIT WCKEY"
+    "GPU_BIND TRES_PER_TASK WAIT WCKEY"
 )
 SBATCH_VARIABLES: Final = {f"SBATCH_{name}": f"--{name.lower().replace('_', '-')}" for name in _SAME_NAME.split()} | {
     "SBATCH_ARRAY_INX": "--array",
@@ -211,10 +213,3 @@ def name_pieces(pattern: str) -> Iterator[tuple[str, str, int]]:
         return
     for found in re.finditer(r"%%|%([0-9]{0,9})([A-Za-z])|%|[^%]+", pattern):
         yield "%" if found[0] == "%%" else found[0], found[2] or "", min(int(found[1] or 0), PAD_MAX)
-
-
-def unbinds_gpus(chosen: Chosen) -> bool:
-    """Tell whether --gpu-bind lets every task see all GPUs of its node. Its other values are ignored with a warning."""
-    if chosen.get("--gpu-bind", "none") != "none":
-        chosen.ignore("--gpu-bind", LAYOUT)
-    return chosen.get("--gpu-bind") == "none"

@@ -148,9 +148,14 @@ def node_count(tasks: int, cpus_per_task: int, bounds: range, cores: Callable[[]
     return next(fitting, bounds[0])
 
 
+def cores_in(row: Mapping[str, Any]) -> float:
+    """Return how many cores the node of a row of `xos nodes` offers to jobs."""
+    return (row.get("ledger") or {}).get("cores") or row.get("cpus") or 0
+
+
 def cores_of(grid: Grid, where: str | None) -> list[float]:
     """Return how many cores each matching node offers to jobs."""
-    return [(row.get("ledger") or {}).get("cores") or row.get("cpus") or 0 for row in grid.nodes(where)]
+    return [cores_in(row) for row in grid.nodes(where)]
 
 
 def recorded(chosen: Chosen, values: Mapping[str, object]) -> dict[str, str]:
