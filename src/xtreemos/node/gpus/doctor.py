@@ -24,13 +24,22 @@ def _of_card(card: Card, *, is_lent: bool) -> Check:
     return ok("gpu", f"{text}; lent")
 
 
+def _of_speed(found: probe.Inventory) -> list[Check]:
+    if not found.is_slow:
+        return []
+    cost = "after each start of the node its GPUs are lent late, and CUDA programs start slowly"
+    return [Check("gpu driver", "warn", f"NVML took {found.nvml_s:.0f} s", cost, probe.PERSISTENCE)]
+
+
 def examine(choice: str) -> list[Check]:
     """Look at the cards as xosd does. `choice`: the owner's setting `gpus`."""
-    found = probe.find_cards()
+    with probe.announced():
+        found = probe.find_cards()
     lent = lending.lent(found.cards, choice)
     rows = [_of_card(card, is_lent=card in lent) for card in found.cards]
     for uuid in sorted(set(lending.named(choice)) - {card.uuid for card in found.cards}):
         rows.append(Check("gpu", "warn", f"{uuid} is to be lent, but is not there", "", "xos up --gpus UUID,..."))  # noqa: PERF401
+    rows += _of_speed(found)
     if found.nvml.trouble:
         mend = "make nvidia-smi work; after an upgrade of the driver, reboot; switch MIG off"
         rows.append(Check("gpu driver", "warn", found.nvml.trouble, "these cards are not lent", mend))

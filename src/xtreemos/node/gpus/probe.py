@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -18,8 +21,11 @@ import msgspec
 from xtreemos.foundation.gpus import CARDS_MAX, NVIDIA, Card, Device
 
 ROOT: Final = Path("/")
-ASK_S: Final = 20.0
-"""NVML needs a second or two for each card that is not kept initialised."""
+ASK_S: Final = 120.0
+"""NVML initialises each card that is not kept initialised, which can take half a minute on a server with eight."""
+SLOW_S: Final = 5.0
+"""A driver that keeps its cards initialised answers much sooner."""
+PERSISTENCE: Final = "keep the cards initialised: systemctl enable --now nvidia-persistenced"
 PROGRAMS: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 UVM: Final = "nvidia-uvm"
 _SHARED: Final = {NVIDIA: ("nvidiactl", "nvidia-modeset", UVM, "nvidia-uvm-tools"), "amd": ("kfd",)}
@@ -50,10 +56,27 @@ class Nvml(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The cards of a machine."""
+    """The cards of a machine, and the time that NVML took to list them."""
 
     cards: tuple[Card, ...] = ()
     nvml: Nvml = Nvml()  # noqa: RUF009  # frozen
+    nvml_s: float = 0.0
+
+    @property
+    def is_slow(self) -> bool:
+        return self.nvml_s > SLOW_S
+
+
+@contextlib.contextmanager
+def announced() -> Iterator[None]:
+    """Tell the user of a command what it waits for, if the block lasts longer than SLOW_S."""
+    line = f"xos: waiting for NVIDIA's driver, which may need {ASK_S:g} s to initialise the GPUs"
+    timer = threading.Timer(SLOW_S, lambda: print(line, file=sys.stderr, flush=True))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def run_tool(argv: Sequence[str]) -> tuple[bytes, str]:
@@ -140,7 +163,9 @@ def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
 
 def find_cards(root: Path = ROOT) -> Inventory:
     """Look at the machine. It blocks for up to ASK_S where NVIDIA's driver is loaded."""
+    began_s = time.monotonic()
     nvml = ask_nvml() if any((root / sign).exists() for sign in _SIGNS) else Nvml()
+    nvml_s = time.monotonic() - began_s
     nodes = {(node / "device").resolve().name: node for node in _render_nodes(root) if (root / "dev/dri" / node.name).exists()}
     cards, topology = [], _amd_topology(root)
     for one in sorted(nvml.cards, key=lambda one: one.slot):  # as CUDA numbers them in a job
@@ -148,7 +173,7 @@ def find_cards(root: Path = ROOT) -> Inventory:
         numa = _numa_of(root / "sys/bus/pci/devices" / one.slot)
         cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display, numa=numa))
     cards += [card for node in nodes.values() if (card := _card_of(node, topology)) and card.driver != NVIDIA]
-    return Inventory(tuple(cards[:CARDS_MAX]), nvml)
+    return Inventory(tuple(cards[:CARDS_MAX]), nvml, nvml_s)
 
 
 def fingerprint(root: Path = ROOT) -> object:

@@ -73,6 +73,14 @@ class Gpus(Component, JobHook):
         """Return how much memory of an NVIDIA card is in use now; None if NVML does not say."""
         return next((one.used_bytes for one in (await asyncio.to_thread(probe.ask_nvml)).cards if one.uuid == uuid), None)
 
+    @property
+    def nvml(self) -> probe.Nvml:
+        return self._inventory.nvml
+
+    def lent_uuids(self) -> list[str] | None:
+        """Return None until the driver has first been asked."""
+        return [card.uuid for card in self._lent] if self._first and self._first.done() else None
+
     async def startup(self) -> None:
         self._first = asyncio.create_task(self._look())
         await asyncio.wait([self._first], timeout=STARTUP_S)
@@ -109,7 +117,8 @@ class Gpus(Component, JobHook):
         """Raises NodeFull if a card has just gone, so that the job is placed anew."""
         if not start.running.cards:
             return
-        await self._look()
+        if probe.fingerprint() != self._seen:  # otherwise the job need not wait for a slow retry, which is for another card
+            await self._look()
         cards = [card for card in self._inventory.cards if card.uuid in start.running.cards]
         if len(cards) < len(start.running.cards):
             raise NodeFull(f"a GPU of node {self._node} does not answer", "wait, or ask for another node")
