@@ -195,7 +195,8 @@ class Foreman:
         self._offered_s = now_s
         self._asked(now_s)
         if not self._places and not self._workers:
-            self._give_up("no node matches; see `xos nodes`")
+            of_gpus = "; a personal grid has only the GPUs of `xos personal up --gpus`" if self._request.resources.gpus else ""
+            self._give_up(f"no node matches; see `xos nodes`{of_gpus}")
         self._give_up_if_all_refuse()
 
     def why_full(self) -> str:

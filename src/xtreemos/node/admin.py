@@ -41,6 +41,7 @@ from xtreemos.node.detached.launcher import Launcher
 from xtreemos.node.files import servers
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.files.service import FileService
+from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.health.script import HealthScript
 from xtreemos.node.health.service import Health
 from xtreemos.node.jobs import eviction
@@ -254,6 +255,7 @@ class Admin(Component):
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
             "tmp": features.scratch.trouble, "paused": owner_settings.is_paused(node.paths), "pause_at": features.maintenance.begins_at, "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
+            "gpus": next((one.lent_uuids() for one in features.components if isinstance(one, Gpus)), []),
             "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
             "orphans": features.reconciler.stuck(), "unreconciled": features.reconciler.trouble, "health_script": features.health_script.trouble,
             "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *warnings],

@@ -77,5 +77,7 @@ class Rootless(msgspec.Struct, frozen=True, kw_only=True):
     """Its part in a Slurm cluster."""
     personal_grid: Literal["", "core", "first", "further"] = ""
     """Its part in a personal grid: the core node, the first node for jobs, or another one."""
+    hides_gpus: bool = False
+    """Another node of its personal grid lends the cards of this machine."""
     port: int = 0
     """The TLS port of such a core node on loopback. Its NATS server has the next one."""

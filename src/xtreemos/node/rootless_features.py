@@ -25,6 +25,7 @@ from xtreemos.node.monitoring.processes import Processes
 from xtreemos.node.output.saved_output import SavedOutput
 from xtreemos.node.personal.jobs import AccountJobs
 from xtreemos.node.programs.service import Programs
+from xtreemos.node.rootless import cards
 from xtreemos.node.rootless.jobs import BatchTmpdirs, OwnAccounts, RootlessJobs, make_local_home
 from xtreemos.node.rootless.settings import kept_output
 from xtreemos.node.sandbox.cpu_pinning import CpuPinning
@@ -67,6 +68,7 @@ class RootlessFeatures(Features):
                 kept=kept_output() if role and not role.pilot else None,
                 reads_spools=bool(part),
             ),
+            *cards.features(node, jobs.ledger),
             *allocation.features(node, jobs, self.detached, self.availability),
             self.fencing,
             self.reconciler,

@@ -1,6 +1,8 @@
 """The names, the folder and the ssh destinations of a personal grid."""
 
 import fcntl
+import json
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -10,7 +12,7 @@ import pytest
 from xtreemos.errors import UsageError
 from xtreemos.foundation.rootless.bundles import plain_order
 from xtreemos.node.personal import hosts, jobs
-from xtreemos.node.personal.state import Places, label_for, user_for
+from xtreemos.node.personal.state import Host, Places, label_for, user_for
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import is_personal_grid
 
@@ -30,6 +32,34 @@ def test_an_account_that_cannot_name_a_member_is_me():
 def test_a_destination_is_no_option_or_command(text):
     with pytest.raises(UsageError):
         hosts.check_destination(text)
+
+
+def test_the_record_of_release_0_5_lends_no_gpu(tmp_path):
+    host = {"destination": "far", "label": "far", "python": "/p", "folder": "/f", "software": "", "identity": ""}
+    stored = {
+        "format": 1,
+        "user": "me",
+        "password": "x",
+        "label": "box",
+        "port": 20000,
+        "nodes": 1,
+        "hosts": [host],
+        "is_founded": True,
+    }
+    tmp_path.chmod(0o700)
+    Places(tmp_path).record.write_text(json.dumps(stored))
+    record = Places(tmp_path).load()
+    assert (record.hosts[0].label, record.lends_gpus) == ("far", False)
+
+
+def test_a_machine_reports_any_number_of_gpus_and_one_with_older_software_is_refused(monkeypatch):
+    host = Host(destination="far", label="far", python="/p", folder="/f")
+    cards = [{"uuid": f"GPU-{number:036}", "number": number} for number in range(8)]
+    monkeypatch.setattr(hosts, "_command", lambda *_: ["printf", "Welcome\\n%s", json.dumps(cards)])
+    assert [card.number for card in hosts.lend(host, "all").gpus] == list(range(8))
+    monkeypatch.setattr(hosts, "_command", lambda *_: [sys.executable, "-c", "{}['lend']"])
+    with pytest.raises(UsageError, match="too old"):
+        hosts.lend(host, "all")
 
 
 def test_an_ordinary_vo_may_be_named_personal():

@@ -198,6 +198,28 @@ def test_a_sif_file_keeps_both_its_own_libraries_and_the_driver(grid):
     assert said == "/run/xos/driver/lib:/opt/torch\n"
 
 
+@pytest.mark.timeout(400)
+def test_a_personal_grid_gives_each_task_one_of_the_cards_that_its_person_has_named(grid):
+    def anna(script):
+        become = "cd /home/anna; HOME=$PWD setpriv --reuid anna --regid anna --clear-groups"
+        return grid.out(f'{become} bash -ec "$(cat)" 2>&1', node="n2", user=None, stdin=script.encode(), timeout_s=200)
+
+    grid.out("useradd -m -u 47124 anna; test -e /dev/nvidia-uvm || nvidia-modprobe", node="n2", user=None)
+    see, (small, _large) = "sh -c 'echo ${CUDA_VISIBLE_DEVICES-unset}/$CUDA_DEVICE_ORDER/$XOS_GPUS'", uuids(grid)
+    try:
+        anna("xos personal up --gpus 1")
+        assert anna(f"xos run -- {see}; CUDA_VISIBLE_DEVICES=0 xos run -- {see}") == "//\n0//\n"
+        holder = anna("xos sub --gpus 1 -- sh -c 'touch holds; exec sleep 1000'").strip()
+        until(lambda: anna("ls") == "holds\n", "the first job has the card")
+        anna("kill -9 $(pgrep -u anna -f 'xos[d] --dir .*/n1$')")
+        waiter = anna(f"CUDA_VISIBLE_DEVICES=0 CUDA_DEVICE_ORDER=FASTEST_FIRST xos sub --gpus 1 -- {see}").split()[-1]
+        until(lambda: "has booked 1 of its 1 GPU" in anna(f"xos ps --why {waiter}"), "the second job waits for the card")
+        assert anna(f"xos kill -9 {holder}; xos wait {waiter}; xos logs {waiter}").endswith(f"1/PCI_BUS_ID/{small}\n")
+        assert json.loads(anna("xos personal status --json"))["nodes"][0]["gpus"] == [{"uuid": small, "number": 1}]
+    finally:
+        anna("xos personal remove --yes")
+
+
 def test_the_owner_chooses_the_cards(grid):
     small, large = uuids(grid)
     refused = grid.sh("xos up --gpus GPU-0", user=None, node="n2")

@@ -207,6 +207,7 @@ class RegistryView:
         self._is_closing, self._spent_budget = False, ""
         self._defaults = DefaultLimits()
         self.is_personal_grid = False
+        self._lends_gpus = False
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
     async def attested(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
@@ -307,6 +308,13 @@ class RegistryView:
     async def learn_removals(self) -> None:
         """Ask which nodes were removed, unless that was done recently. The last answer stands while no core node answers."""
         await self._standing.refresh_older(NEWS_S)
+
+    async def lends_gpus(self) -> bool:
+        """Tell whether this personal grid has been given GPUs. Its person may just have changed that, so the core node is asked."""
+        if not self._standing.is_in_outage:
+            with contextlib.suppress(NoConnection):  # the last answer stands
+                await self._standing.renewed()
+        return self._lends_gpus
 
     async def temporary_vo(self, name: str) -> TemporaryVo:
         """Return the record of a temporary VO that the user is a member of. Raises XosError."""
@@ -483,6 +491,7 @@ class RegistryView:
         self.lost_after_s = answer.get("lost_after_s")
         self.oldest_release = str(answer.get("oldest_release", ""))
         self.is_personal_grid = bool(answer.get(rootless.PERSONAL_GRID))
+        self._lends_gpus = bool(answer.get(rootless.LENDS_GPUS))
         self._defaults = msgspec.convert(answer.get("defaults", {}), DefaultLimits)
         may_have_older = self.oldest_release and not answer.get("has_no_older_nodes")
         admitted = f"{releases.FACT}>={self.oldest_release}" if may_have_older else ""
@@ -582,7 +591,7 @@ async def within_standing(registry: RegistryView | None, spec: JobSpec) -> JobSp
         return spec
     standing = await registry.standing_on()
     if registry.is_personal_grid:
-        rootless.check_personal_grid(spec)
+        rootless.check_personal_grid(spec, lends_gpus=bool(spec.gpu_count) and await registry.lends_gpus())
     spec = groups.resolved(spec, registry.clusters) if spec.node else spec
     where = query.narrowed(spec.where, standing)
     return spec if where == spec.where else msgspec.structs.replace(spec, where=where)

@@ -16,6 +16,8 @@ LEVEL: Final = "rootless"
 TAKES_LIMITS: Final = "takes_limits"
 GRID_HOME: Final = "grid_home"
 PERSONAL_GRID: Final = "personal_grid"
+LENDS_GPUS: Final = "lends_gpus"
+"""Beside PERSONAL_GRID in the core node's answer to `standing_on`."""
 _CHOOSING: Final = ("node", "group", LEVEL)
 
 
@@ -51,13 +53,14 @@ def lacking_error(what: str) -> UsageError:
     return UsageError(f"a personal grid has no {what}", "that needs nodes that run as root, with namespaces, cgroups and FUSE")
 
 
-def check_personal_grid(spec: JobSpec) -> None:
+def check_personal_grid(spec: JobSpec, *, lends_gpus: bool = False) -> None:
     """Raise UsageError for a job that no node of a personal grid could ever run."""
     wanted = {"volumes for --files": spec.volumes is not None, "--spread": spec.spreads}
     if lacking := needs_root(spec) or next(filter(wanted.get, wanted), ""):
         raise lacking_error(lacking)
-    if spec.gpu_count and not wants_personal(spec.node, spec.where):
-        raise UsageError("a personal grid books GPUs only in a Slurm cluster", "name that with --node, or leave out --gpus")
+    if spec.gpu_count and not (lends_gpus or wants_personal(spec.node, spec.where)):
+        hint = "choose them as in `xos personal up --gpus 2,3`, or name a Slurm cluster with --node"
+        raise UsageError("a personal grid books only the GPUs that you lend it, and yours has none", hint)
     if spec.copy or "xtreemos.transfer.copies." in spec.env.get(ENV_FAR_END, ""):
         raise UsageError("a personal grid has no grid home for --cwd copy", "jobs start in your folder itself")
 
@@ -68,7 +71,7 @@ def check_rootless(request: Request, node: NodeState) -> Refusal | None:
         return None
     if request.needs_root:
         return Refusal(Obstacle.UNSUITABLE, f"runs without root, and has no {request.needs_root}")
-    if request.resources.gpus and not node.facts.get("gpus"):  # only Slurm's pilots have some
+    if request.resources.gpus and not node.facts.get("gpus"):
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and has no GPUs")
     if node.facts.get(PERSONAL_GRID) == "core":
         return Refusal(Obstacle.UNSUITABLE, "runs only the services of your grid")

@@ -37,7 +37,7 @@ DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that
 DROP_DISK_HELP = "Give up an additional disk that has failed. Files with no other replica are lost. The other disks take new files again."
 TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for example 20G; memory, or auto: 10G, less if the disk is small."
 IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
-GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display."
+GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps integrated graphics and cards that drive a display. With --user, also the numbers that nvidia-smi prints; the default is then none."
 CONTAINERS_HELP = "Let jobs run containers with Apptainer. This is off by default, because guests then reach much more of the kernel."
 LOCAL_NETWORKS_HELP = "Whether jobs may connect to private addresses and to this machine's own subnets; open by default. Name servers stay reachable."
 RDMA_HELP = "The InfiniBand and RoCE devices that jobs with `--on rdma` get; none by default. Their traffic passes no firewall."
@@ -131,7 +131,8 @@ def lent_devices(gpus: str | None, rdma: str | None, fabric: str | None) -> dict
     from xtreemos.node.rdma import devices
 
     if gpus is not None:
-        lending.check_choice(gpus, probe.find_cards().cards if lending.named(gpus) else ())
+        with probe.announced():
+            lending.check_choice(gpus, probe.find_cards().cards if lending.named(gpus) else ())
     if rdma is not None:
         devices.check_choice(rdma)
     if fabric is not None:

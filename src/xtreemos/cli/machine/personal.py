@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -21,6 +21,13 @@ if TYPE_CHECKING:
     from xtreemos.node.personal.state import Places
 
 app = typer.Typer(help="Your own grid, without root: on this machine, and on those that you reach by ssh.", no_args_is_help=True)
+Gpus = Annotated[
+    str | None,
+    typer.Option(
+        metavar="all|none|N,...|UUID,...",
+        help="The NVIDIA GPUs of the machine that jobs can book, by the numbers or UUIDs that nvidia-smi prints. The choice is kept.",
+    ),
+]
 
 
 @contextlib.contextmanager
@@ -37,6 +44,10 @@ def _own_grid() -> Iterator[Places]:
         context.fail(XosError(f"{error.filename or personal_dir()}: {error.strerror or error}", "correct that and try again"))
 
 
+def _card_names(cards: list[dict[str, Any]]) -> str:
+    return ",".join(card["uuid"] if card["number"] is None else str(card["number"]) for card in cards) or "none"
+
+
 @app.command()
 def up(
     nodes: Annotated[
@@ -45,18 +56,23 @@ def up(
     new_ports: Annotated[
         bool, typer.Option("--new-ports", help="Choose other ports, for a machine on which they are taken.")
     ] = False,
+    gpus: Gpus = None,
 ) -> None:
     """Start your personal grid and log in to it. The first call founds it."""
     with _own_grid() as places:
+        from xtreemos.node.gpus import numbering
         from xtreemos.node.personal import grid
 
-        record = grid.up(places, nodes, new_ports=new_ports)
+        record = grid.up(places, nodes, new_ports=new_ports, gpus=gpus)
+        if record.gpus:
+            print(f"jobs can book these GPUs of this machine: {numbering.names(record.gpus)}")
         print(f"your grid is up, and you are logged in as {record.user}@personal; try: xos run -- hostname")
 
 
 @app.command()
 def add(
     machines: Annotated[list[str], typer.Argument(metavar="[USER@]HOST...", help="Machines that ssh reaches without a prompt.")],
+    gpus: Gpus = None,
 ) -> None:
     """Add machines over ssh, and install XtreemOS in your account there if necessary."""
     with _own_grid() as places:
@@ -65,7 +81,7 @@ def add(
         exit_code = 0
         for destination in machines:
             try:
-                print(f"node {grid.add(places, destination)} is up", flush=True)
+                print(f"node {grid.add(places, destination, gpus)} is up", flush=True)
             except XosError as error:
                 print(error_report(error, os.environ), file=sys.stderr)
                 exit_code = error.exit_code
@@ -80,7 +96,11 @@ def status(as_json: Json = False) -> None:
 
         found = grid.status(places)
         rows = [(row["node"], row["ssh"] or "this one", "yes" if row["connected"] else "no") for row in found["nodes"]]
-        table = text_formats.table(("node", "machine", "connected"), rows)
+        if any(row["gpus"] for row in found["nodes"]):
+            with_cards = [(*cells, _card_names(row["gpus"])) for cells, row in zip(rows, found["nodes"], strict=True)]
+            table = text_formats.table(("node", "machine", "connected", "gpus"), with_cards)
+        else:
+            table = text_formats.table(("node", "machine", "connected"), rows)
         text_formats.show(found, as_json, f"your grid in {found['folder']} is {'up' if found['up'] else 'down'}\n{table}")
 
 

@@ -341,6 +341,7 @@ _OWN_MACHINES: Final = {
         {
             "Start your personal grid": "xos personal up",
             "Try a grid of three nodes on this machine": "xos personal up --nodes 3",
+            "Let jobs book the GPUs 2 and 3": "xos personal up --gpus 2,3",
         },
     ),
     "xos personal add": Details(Place.ANYWHERE, {"Add two machines": "xos personal add server2 anna@server3"}),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from xtreemos.aem.discovery.need import SMALL_MAX
-from xtreemos.aem.scheduling.rootless import PERSONAL_GRID
+from xtreemos.aem.scheduling.rootless import LENDS_GPUS, PERSONAL_GRID
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
@@ -33,6 +33,7 @@ from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.core.store import FabricStore
 from xtreemos.node.jobs.service import NotForYou, guarded
+from xtreemos.node.personal.state import Places
 from xtreemos.node.renewing import renew
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.account import RevokedClients
@@ -215,7 +216,14 @@ class CoreService(Component):
         answer = await (await runtime.served_cda()).call(name, call.caller, params)
         if name != "standing_on":
             return answer
-        return answer | runtime.node_news(call.caller.name) | ({PERSONAL_GRID: True} if self._node.config.rootless else {})
+        return answer | runtime.node_news(call.caller.name) | await self._of_personal_grid()
+
+    async def _of_personal_grid(self) -> dict[str, bool]:
+        """The record also knows the GPUs of a machine that is not connected, or whose driver has not answered yet."""
+        if not self._node.config.rootless:
+            return {}
+        record = await asyncio.to_thread(Places(self._node.paths.dir.parent).load)
+        return {PERSONAL_GRID: True, LENDS_GPUS: record.lends_gpus}
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard, release}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""

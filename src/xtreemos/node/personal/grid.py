@@ -7,14 +7,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.node.config import is_node
+from xtreemos.node.gpus import probe
 from xtreemos.node.personal import core, hosts, member
 from xtreemos.node.personal.state import VO, Host, Places, Record, are_free, free_port, label_for
 from xtreemos.node.renewing import renew, stop_service
-from xtreemos.node.rootless import life
+from xtreemos.node.rootless import lending, life
 from xtreemos.node.rootless.settings import has_own_node, own_paths
 from xtreemos.node.vo.joining import say
 from xtreemos.vo.records.grid_file import load_grid
@@ -25,16 +27,17 @@ REMOTE_PORT_TRIES: Final = 3
 _OR_FORCE: Final = "try again, or add --force to leave its node and software there"
 
 
-def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> Record:
-    """Found the grid if necessary, start it with so many nodes on this machine, and log in. Other machines may stay away."""
+def up(places: Places, nodes: int | None = None, *, new_ports: bool = False, gpus: str | None = None) -> Record:
+    """Found the grid if necessary, start it with so many nodes and these GPUs on this machine, and log in. Other machines may stay away."""
     life.check_system()
     core.check_session(places)
     places.check()
+    cards = None if gpus is None else lending.choose(gpus)
     if not places.record.exists() and (others := places.others()):
         say(others)
     places.create()
     with places.locked() as stored:
-        record = _with_nodes(stored, nodes or stored.nodes)
+        record = _with_nodes(stored if cards is None else replace(stored, gpus=cards), nodes or stored.nodes)
         if not (was_running := record.is_founded and life.running_supervisor(places.core)):
             life.down(places.core)  # the daemons of a killed supervisor may hold the ports
             record = replace(record, port=_choose_port(record, is_new=new_ports))
@@ -57,7 +60,9 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False) -> 
                 say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
             elif not was_running and (notice := hosts.protect(host)):
                 say(notice)
-        return record
+    if notice := lending.wait_lent(places.node(0)):  # without the lock: a slow driver must not block other commands
+        say(notice)
+    return record
 
 
 def _choose_port(record: Record, *, is_new: bool) -> int:
@@ -89,6 +94,7 @@ def _start_local_nodes(places: Places, record: Record) -> None:
         if not is_node(paths := places.node(index)):
             member.enrol(paths, _token_for(record, label), label, is_first=index == 0)
         member.follow(paths, record.port)
+        member.lend(paths, () if index else record.gpus, hides_gpus=bool(index and record.gpus))  # one ledger books each card
         life.start_unless_running(paths)
     if _has_cluster(places):
         member.follow(own_paths(), record.port)
@@ -118,36 +124,59 @@ def _need_session(places: Places, record: Record) -> None:
     core.log_in(places, record)
 
 
-def add(places: Places, destination: str) -> str:
-    """Add a machine over ssh, and return its node's name. A machine that fails to join keeps nothing."""
+def add(places: Places, destination: str, gpus: str | None = None) -> str:
+    """Add a machine over ssh, and return its node's name. With `gpus`, a machine that was added before only changes its cards."""
     hosts.check_destination(destination)
-    with places.locked() as before:
-        label = label_for(destination)
-        if label in (*before.local_labels(), *(host.label for host in before.hosts)):
-            raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
-        _need_session(places, before)
-        hosts.check_no_forwards(destination)
-        host = hosts.examine(destination, label, before.hosts)
-        record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
-        try:
-            _join(places, record, host)
-        except (XosError, OSError, KeyboardInterrupt):
-            _remove_host(places, record, host, force=True)
-            raise
-        return record.name_of(label)
+    with places.locked() as record:
+        known = next((one for one in record.hosts if one.destination == destination), None)
+        if known is None or gpus is None:
+            host = _add_host(places, record, destination, gpus)
+        else:
+            _need_session(places, record)
+            host = _lend(places, record, known, gpus)
+    with probe.announced():
+        if host.gpus and (notice := hosts.wait_lent(host)):
+            say(notice)
+    return record.name_of(host.label)
 
 
-def _join(places: Places, record: Record, host: Host) -> None:
+def _lend(places: Places, record: Record, host: Host, gpus: str) -> Host:
+    with probe.announced():
+        lending_host = hosts.lend(host, gpus)
+    places.save(replace(record, hosts=tuple(lending_host if one == host else one for one in record.hosts)))
+    return lending_host
+
+
+def _add_host(places: Places, before: Record, destination: str, gpus: str | None) -> Host:
+    """A machine that fails to join keeps nothing."""
+    label = label_for(destination)
+    if label in (*before.local_labels(), *(host.label for host in before.hosts)):
+        raise UsageError(f"your grid has a node {before.name_of(label)} already", "see `xos personal status`")
+    _need_session(places, before)
+    hosts.check_no_forwards(destination)
+    host = hosts.examine(destination, label, before.hosts)
+    record = places.save(replace(before, hosts=(*before.hosts, host)))  # first, so that a kill leaves nothing unrecorded
+    try:
+        return _join(places, record, host, gpus)
+    except (XosError, OSError, KeyboardInterrupt):
+        _remove_host(places, record, host, force=True)
+        raise
+
+
+def _join(places: Places, record: Record, host: Host, gpus: str | None) -> Host:
     if host.software:
         say(f"installing XtreemOS in {host.destination}:{host.software}")
         hosts.install(host)
     hosts.enrol(host, _token_for(record, host.label), record.port)
+    if gpus is not None:
+        host = _lend(places, record, host, gpus)
     if notice := hosts.protect(host):
         say(notice)
     hosts.ended_mark(places, host).unlink(missing_ok=True)
     core.up(places, record)
     if why := asyncio.run(_wait_connected(places, record, host)):
         raise Unreachable(f"{host.destination}: {why}")
+    return host
 
 
 def _failures(machines: Sequence[Host], work: Callable[[Host], None]) -> dict[Host, str]:
@@ -253,7 +282,9 @@ def status(places: Places) -> dict[str, Any]:
     is_up = bool(life.running_supervisor(places.core))
     connected = core.connected(places) if is_up else set()
     machines = dict.fromkeys(record.local_labels(), "") | {host.label: host.destination for host in record.hosts}
+    cards = msgspec.to_builtins({record.label: list(record.gpus)} | {host.label: list(host.gpus) for host in record.hosts})
     nodes = [
-        {"node": (name := record.name_of(label)), "ssh": ssh, "connected": name in connected} for label, ssh in machines.items()
+        {"node": (name := record.name_of(label)), "ssh": ssh, "connected": name in connected, "gpus": cards.get(label, [])}
+        for label, ssh in machines.items()
     ]
     return {"up": is_up, "folder": str(places.dir), "user": record.user, "ports": [record.port, record.port + 1], "nodes": nodes}

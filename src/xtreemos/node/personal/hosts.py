@@ -14,10 +14,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
+import msgspec
+
 from xtreemos import __version__
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.foundation.paths import PERSONAL_VARIABLE
 from xtreemos.foundation.tools import ToolMissing, ending_with_us
+from xtreemos.node.gpus.numbering import LentCard
 from xtreemos.node.personal import member, software
 from xtreemos.node.personal.state import LOOPBACK, Host, Places
 from xtreemos.transfer.wire import shown
@@ -77,12 +80,16 @@ def why_ended(output: bytes) -> str:
 
 def _run(destination: str, script: str, given: bytes | IO[bytes] = b"", options: Sequence[str] = ()) -> str:
     """Return the script's last line, because a login may print others. Raises Unreachable."""
+    return last_line(_output(destination, script, given, options))
+
+
+def _output(destination: str, script: str, given: bytes | IO[bytes] = b"", options: Sequence[str] = ()) -> bytes:
     stdin: dict[str, Any] = {"input": given} if isinstance(given, bytes) else {"stdin": given}
     done = subprocess.run(_command(destination, script, options), capture_output=True, check=False, **stdin)
     if done.returncode:
         hint = f"`ssh {destination}` must work without a prompt, and allow port forwarding" * (done.returncode == _SSH_FAILED)
         raise Unreachable(f"{destination}: {why_ended(done.stderr) or f'exit code {done.returncode}'}", hint)
-    return last_line(done.stdout)
+    return done.stdout
 
 
 def _member(host: Host, verb: str, *words: str) -> str:
@@ -150,6 +157,27 @@ def install(host: Host) -> None:
 def enrol(host: Host, token: str, port: int) -> None:
     """Have the machine join. Raises Unreachable."""
     _run(host.destination, _member(host, "enrol", host.label), token.encode(), _forwards(port))
+
+
+def lend(host: Host, choice: str) -> Host:
+    """Have the machine's node lend the cards that a `--gpus` names there, and return it with them. Raises Unreachable, UsageError."""
+    try:
+        answer = _output(host.destination, f"echo; {_member(host, 'lend', choice)}").rpartition(b"\n")[2]
+    except Unreachable as error:
+        if error.message.endswith("KeyError: 'lend'"):
+            hint = f"renew it: xos personal remove {host.destination}, and add the machine again"
+            raise UsageError(f"the copy of XtreemOS on {host.destination} is too old for --gpus", hint) from error
+        raise
+    try:
+        return msgspec.structs.replace(host, gpus=msgspec.json.decode(answer, type=tuple[LentCard, ...]))
+    except msgspec.DecodeError as error:
+        raise Unreachable(f"{host.destination} answers {last_line(answer)!r} instead of a list of GPUs") from error
+
+
+def wait_lent(host: Host) -> str:
+    """As `lending.wait_lent`, for the machine's node. Raises Unreachable."""
+    notice = _run(host.destination, f"echo; printf =; {_member(host, 'lent')}").removeprefix("=")
+    return notice and f"{host.destination}: {notice}"
 
 
 def protect(host: Host) -> str:

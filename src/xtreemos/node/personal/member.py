@@ -1,4 +1,4 @@
-"""One node of a personal grid. Over ssh its account runs `python -m xtreemos.node.personal.member VERB FOLDER [LABEL | PORT]`."""
+"""One node of a personal grid. Over ssh its account runs `python -m xtreemos.node.personal.member VERB FOLDER [LABEL | PORT | GPUS]`."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ import os
 import select
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
-from xtreemos.errors import XosError
+from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import is_node
 from xtreemos.node.detached import stop_mark
+from xtreemos.node.gpus.numbering import LentCard
 from xtreemos.node.personal.state import LOOPBACK, VO
 from xtreemos.node.renewing import renew
-from xtreemos.node.rootless import life, logout
+from xtreemos.node.rootless import lending, life, logout
 from xtreemos.node.rootless.settings import kept_output
 from xtreemos.node.rootless_config import Rootless
 from xtreemos.node.supervisor.startup import Startup
@@ -57,6 +59,22 @@ def follow(paths: NodePaths, port: int) -> None:
         write_port(paths.dir, port)
         if life.running_supervisor(paths):
             renew(paths, "xosd")
+
+
+def lend(paths: NodePaths, cards: Sequence[LentCard], *, hides_gpus: bool = False) -> None:
+    """Give the node these GPUs. If it runs with others, its xosd is replaced, and its jobs keep the cards that they have."""
+    if lending.store(paths, cards, hides_gpus=hides_gpus):
+        life.up(paths, restart=True)
+
+
+def _lend_chosen(paths: NodePaths, choice: str) -> None:
+    """Print the cards as JSON. The remedy of a refusal goes into its message, which is all that `main` prints."""
+    try:
+        cards = lending.choose(choice)
+    except UsageError as error:
+        raise UsageError(error.line()) from error
+    lend(paths, cards)
+    sys.stdout.write(msgspec.json.encode(cards).decode())
 
 
 def wait_admitted(paths: NodePaths) -> None:
@@ -112,6 +130,8 @@ def main(verb: str, folder: str, word: str = "") -> None:
         "enrol": lambda one: enrol(one, sys.stdin.readline(), word),
         "serve": lambda one: _serve(one, int(word)),
         "protect": lambda _one: sys.stdout.write(logout.protect().notice),
+        "lend": lambda one: _lend_chosen(one, word),
+        "lent": lambda one: sys.stdout.write(lending.wait_lent(one)),
         "down": down,
         "keep": _keep,
         "remove": remove,

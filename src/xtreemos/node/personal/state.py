@@ -21,6 +21,7 @@ from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths,
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.names import BadName, check_user, personal_node
+from xtreemos.node.gpus.numbering import LentCard
 from xtreemos.node.rootless.logout import account_name
 from xtreemos.node.rootless.settings import TRIAL_PREFIX, check_folder, make_folder
 
@@ -42,6 +43,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     software: str = ""
     identity: str = ""
     """Tells the machine from others until its next boot."""
+    gpus: tuple[LentCard, ...] = ()
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 1
     hosts: tuple[Host, ...] = ()
     is_founded: bool = False
+    gpus: tuple[LentCard, ...] = ()
+    """The cards of this machine, which its first node lends."""
+
+    @property
+    def lends_gpus(self) -> bool:
+        return bool(self.gpus or any(host.gpus for host in self.hosts))
 
     def local_labels(self) -> list[str]:
         """Return the labels of the nodes on this machine."""

@@ -18,6 +18,7 @@ from xtreemos.names import member_of, unix_name
 from xtreemos.node.checkpoint.service import MoveService
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.gpus import lending
 from xtreemos.node.jobs.app_folder import furnish
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
@@ -87,7 +88,8 @@ class RootlessJobs(JobHook, Component):
         name = self._config.name
         if spec.user != member_of(name):
             raise OwnerRefuses(f"node {name} runs only the jobs of {member_of(name)}", "use another node")
-        if lacking := needs_root(spec) or ("GPUs" if spec.gpu_count and not self._settings.slurm else ""):
+        has_gpus = self._settings.slurm or lending.named(self._config.gpus)
+        if lacking := needs_root(spec) or ("GPUs" if spec.gpu_count and not has_gpus else ""):
             raise NotMatching(f"node {name} runs without root, and has no {lacking}", "use another node")
 
     async def prepare(self, start: Start) -> None:

@@ -22,15 +22,13 @@ from xtreemos.node.availability import Availability
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.detached.launcher import Launcher
-from xtreemos.node.gpus.service import Gpus
-from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.running_attempt import RunningAttempt
 from xtreemos.node.output.saved_output import unsaved
 from xtreemos.node.pools.supply import Report
 from xtreemos.node.rootless_config import Role
-from xtreemos.node.slurm.cards import VISIBLE
 from xtreemos.node.slurm.exchange import Exchange, end_mark
 from xtreemos.node.slurm.login import LoginNode
 from xtreemos.node.slurm.model import time_left_s, why_to_end
@@ -51,8 +49,7 @@ def features(node: Node, jobs: LocalJobs, detached: Launcher, availability: Avai
         return []
     if not role.pilot:
         return [LoginNode(node, role.cluster, detached)]
-    gpus = [Gpus(node.config.name, node.paths, jobs.ledger)] if role.cards else []
-    return [*gpus, Allocation(node, role, jobs=jobs, detached=detached, availability=availability)]
+    return [Allocation(node, role, jobs=jobs, detached=detached, availability=availability)]
 
 
 class Allocation(Component, JobHook):
@@ -73,14 +70,6 @@ class Allocation(Component, JobHook):
         if (spec.wall_s or 0.0) >= time_left_s(self._role, time.time()) and not spec.into:  # it may have waited on this node
             raise NodeLeaves(f"node {self._jobs.node} ends too soon for the job")
         return spec
-
-    async def prepare(self, start: Start) -> None:
-        """A job without a sandbox sees all cards that the pilot sees, so the numbers of its own cards do not begin at 0."""
-        assert self._node.config.rootless is not None
-        if start.running.cards and self._node.config.rootless.level == "plain":
-            start.set_env(
-                {VISIBLE: ",".join(str(index) for uuid, index in self._role.cards.items() if uuid in start.running.cards)}
-            )
 
     async def ended(self, running: RunningAttempt, _cause: Cause) -> None:
         """Never report the end of a job that dies with the pilot: it would count as the job's own failure."""

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from xtreemos.node.gpus.numbering import VISIBLE, numbers
 from xtreemos.node.gpus.probe import Nvml
-
-VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def allotted(env: Mapping[str, str], nvml: Nvml) -> dict[str, int]:
@@ -14,7 +13,5 @@ def allotted(env: Mapping[str, str], nvml: Nvml) -> dict[str, int]:
 
     Slurm counts the cards that the job can open, as NVML does. If a card does not answer, the indices are unknown and none is lent.
     """
-    if nvml.trouble:
-        return {}
     named = env.get(VISIBLE, "").split(",")
-    return {card.uuid: index for index, card in enumerate(nvml.cards) if str(index) in named or card.uuid in named}
+    return {uuid: index for uuid, index in numbers(nvml).items() if str(index) in named or uuid in named}
