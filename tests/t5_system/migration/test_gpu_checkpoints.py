@@ -110,6 +110,7 @@ def test_a_node_offers_checkpoints_only_after_its_self_test(grid):
     until(lambda: offering(grid) == {"n2"}, "only n2 offers checkpoints")
     assert self_test(grid, "n1")[0] == 0
     until(lambda: offering(grid) == {"n1", "n2"}, "both nodes offer checkpoints")
+    assert b"the self-test has passed" in grid.sh("xos doctor --json", user=None, node="n1").stdout
 
 
 def test_a_training_migrates_to_a_card_of_its_own_kind(grid):

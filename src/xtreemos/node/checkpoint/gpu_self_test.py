@@ -27,7 +27,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.checks import Check, ok
 from xtreemos.names import LAST_GRID_UID
 from xtreemos.node import trial
-from xtreemos.node.gpus import driver, probe, suspension, tested
+from xtreemos.node.gpus import probe, suspension, tested
 from xtreemos.node.gpus.suspension import Suspension
 
 DRIVER_LEAST: Final = 580
@@ -164,9 +164,9 @@ def _lacking(card: Card) -> Check | None:
         return Check(
             "driver", "fail", f"version {card.driver} is too old", _COST, f"install NVIDIA's driver {DRIVER_LEAST} or later"
         )
-    if shutil.which(driver.CHECKPOINT_TOOL, path=probe.PROGRAMS) is None:
-        mend = f"copy it from https://github.com/NVIDIA/{driver.CHECKPOINT_TOOL} to /usr/local/bin"
-        return Check("tool", "fail", f"{driver.CHECKPOINT_TOOL} is not installed", _COST, mend)
+    if shutil.which(probe.CHECKPOINT_TOOL, path=probe.PROGRAMS) is None:
+        mend = f"copy it from https://github.com/NVIDIA/{probe.CHECKPOINT_TOOL} to /usr/local/bin"
+        return Check("tool", "fail", f"{probe.CHECKPOINT_TOOL} is not installed", _COST, mend)
     if trouble := fitness.trouble() or probe.load_uvm():
         return Check("machine", "fail", trouble, _COST, "see `xos doctor`")
     return None

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 
 from xtreemos.aem.scheduling.model import memory_text
 from xtreemos.foundation.gpus import Card
 from xtreemos.foundation.util.checks import Check, ok
-from xtreemos.node.gpus import driver, lending, probe
+from xtreemos.node.gpus import driver, lending, probe, tested
 
 
 def _of_card(card: Card, *, is_lent: bool) -> Check:
@@ -31,15 +32,25 @@ def _of_speed(found: probe.Inventory) -> list[Check]:
     return [Check("gpu driver", "warn", f"NVML took {found.nvml_s:.0f} s", cost, probe.PERSISTENCE)]
 
 
-def examine(choice: str) -> list[Check]:
-    """Look at the cards as xosd does. `choice`: the owner's setting `gpus`."""
+def _of_self_test(lent: list[Card], passed: Collection[str]) -> list[Check]:
+    """An owner who has once run the self-test is told when it no longer covers the lent cards."""
+    if not (passed and lent):
+        return []
+    if untested := sorted({card.kind for card in lent}.difference(passed)):
+        cost = "jobs with a GPU and checkpoints do not run here"
+        return [Check("gpu checkpoints", "warn", f"the self-test has not passed for {untested[0]}", cost, f"sudo {tested.COMMAND}")]
+    return [ok("gpu checkpoints", "the self-test has passed for all lent cards")]
+
+
+def examine(choice: str, passed: Collection[str] = ()) -> list[Check]:
+    """Look at the cards as xosd does. `choice`: the owner's setting `gpus`. `passed`: see `tested.read`."""
     with probe.announced():
         found = probe.find_cards()
     lent = lending.lent(found.cards, choice)
     rows = [_of_card(card, is_lent=card in lent) for card in found.cards]
     for uuid in sorted(set(lending.named(choice)) - {card.uuid for card in found.cards}):
         rows.append(Check("gpu", "warn", f"{uuid} is to be lent, but is not there", "", "xos up --gpus UUID,..."))  # noqa: PERF401
-    rows += _of_speed(found)
+    rows += [*_of_speed(found), *_of_self_test(lent, passed)]
     if found.nvml.trouble:
         mend = "make nvidia-smi work; after an upgrade of the driver, reboot; switch MIG off"
         rows.append(Check("gpu driver", "warn", found.nvml.trouble, "these cards are not lent", mend))

@@ -17,14 +17,13 @@ import msgspec
 
 from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec
 from xtreemos.images.environment import DRIVER_FOLDERS
-from xtreemos.node.gpus.probe import PROGRAMS, Nvml, run_tool
+from xtreemos.node.gpus.probe import CHECKPOINT_TOOL, PROGRAMS, Nvml, run_tool
 
 log = logging.getLogger(__name__)
 
 LIBRARIES: Final = DRIVER_FOLDERS["LD_LIBRARY_PATH"]
 TOOLS: Final = DRIVER_FOLDERS["PATH"]
 CDI_FOLDERS: Final = (Path("/run/cdi"), Path("/etc/cdi"))
-CHECKPOINT_TOOL: Final = "cuda-checkpoint"
 _TOOLS: Final = ("nvidia-smi", "nvidia-debugdump", CHECKPOINT_TOOL)
 _TOP: Final = os.path.dirname(LIBRARIES)
 _COMPANIONS: Final = {

@@ -27,6 +27,7 @@ SLOW_S: Final = 5.0
 """A driver that keeps its cards initialised answers much sooner."""
 PERSISTENCE: Final = "keep the cards initialised: systemctl enable --now nvidia-persistenced"
 PROGRAMS: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+CHECKPOINT_TOOL: Final = "cuda-checkpoint"
 UVM: Final = "nvidia-uvm"
 _SHARED: Final = {NVIDIA: ("nvidiactl", "nvidia-modeset", UVM, "nvidia-uvm-tools"), "amd": ("kfd",)}
 """The device files that programs need beside those of their cards."""
@@ -183,7 +184,13 @@ def fingerprint(root: Path = ROOT) -> object:
         return nodes
     libraries = root / "etc/ld.so.cache"
     changed_ns = libraries.stat().st_mtime_ns if libraries.exists() else 0
-    return nodes, sorted(root.glob("dev/nvidia[0-9]*")), _text(root / _SIGNS[1]), changed_ns
+    return (
+        nodes,
+        sorted(root.glob("dev/nvidia[0-9]*")),
+        _text(root / _SIGNS[1]),
+        changed_ns,
+        shutil.which(CHECKPOINT_TOOL, path=PROGRAMS),
+    )
 
 
 def load_uvm(root: Path = ROOT) -> str:

@@ -25,7 +25,7 @@ from xtreemos.foundation.jobd.model import NotSaved
 from xtreemos.foundation.linux.proctree import pid_inside
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.gpus import driver
-from xtreemos.node.gpus.probe import PROGRAMS, UVM
+from xtreemos.node.gpus.probe import CHECKPOINT_TOOL, PROGRAMS, UVM
 
 FILE: Final = "cuda-suspended"
 """The record, in the attempt's folder. It is part of the job's image."""
@@ -106,7 +106,7 @@ class Suspension:
         """Put the state of all checkpointed processes on a card. Raises NotSaved if a process may be damaged, and jobd's errors."""
         record = self._read()
         if record.awaited and (record.failure or await self._state(record.awaited[0]) != record.awaited[1]):
-            raise NotSaved(record.failure or f"{driver.CHECKPOINT_TOOL} has not finished a step")
+            raise NotSaved(record.failure or f"{CHECKPOINT_TOOL} has not finished a step")
         options = () if uuid == record.uuid and not always_maps else ("--device-map", f"{record.uuid}={uuid}")
         for pid in filter(self._exists, record.pids):
             if await self._state(pid) == CHECKPOINTED:
@@ -143,12 +143,12 @@ class Suspension:
         await self._run(action, ["--action", action, "--pid", str(pid), *options], timeout_s)
 
     async def _run(self, step: str, arguments: list[str], timeout_s: float) -> str:
-        result = await self._execute({"argv": [driver.CHECKPOINT_TOOL, *arguments], "env": _ENV, "timeout_s": timeout_s})
+        result = await self._execute({"argv": [CHECKPOINT_TOOL, *arguments], "env": _ENV, "timeout_s": timeout_s})
         last = "".join(filter(str.isprintable, result["output"].strip().rpartition("\n")[2][:200]))
         if result["code"] is None:
-            raise NotSaved(f"{driver.CHECKPOINT_TOOL} has not finished `{step}` within {timeout_s:g} s")
+            raise NotSaved(f"{CHECKPOINT_TOOL} has not finished `{step}` within {timeout_s:g} s")
         if result["code"]:
-            raise NotSaved(f"{driver.CHECKPOINT_TOOL} has failed at `{step}`: {last or 'it gave no reason'}")
+            raise NotSaved(f"{CHECKPOINT_TOOL} has failed at `{step}`: {last or 'it gave no reason'}")
         return last
 
     def _read(self) -> _Record:
