@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from kits import deadline, levels, privileges, skips
+from kits import deadline, levels, privileges, skips, timeouts
 from kits.durations import Durations
 from kits.repeats import Repeats
 
@@ -36,7 +36,6 @@ settings.load_profile("house")
 RUN_MARK = f"XOS_TEST_RUN={uuid.uuid4().hex}"
 LEFTOVER_GRACE_S = 30.0
 AGAIN_S = 10.0  # a test that does not end although its time is over is interrupted every so often
-REPORT_GRACE_S = 1.0  # what remains at least of a test's time after a report: its clean-up is not cut off at once
 
 
 def pytest_addoption(parser):
@@ -124,12 +123,8 @@ def pytest_timeout_set_timer():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     """Stop the clock of pytest-timeout while a report is made: what it raises there would end the whole run, not the test."""
-    left_s, _ = signal.setitimer(signal.ITIMER_REAL, 0)
-    try:
+    with timeouts.paused():
         return (yield)
-    finally:
-        if left_s:
-            signal.setitimer(signal.ITIMER_REAL, max(left_s, REPORT_GRACE_S), AGAIN_S)
 
 
 @pytest.hookimpl(wrapper=True)

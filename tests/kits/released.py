@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from kits import timeouts
 from kits.grid import LABS, ROOT, Grid, until
 from kits.moves import layers_of
 from kits.sites import wait_on_fabric
@@ -33,6 +34,7 @@ COMMITS = dict(line.split() for line in (KEPT / "commits").read_text().splitline
 ALL = sorted(filter(None, map(parse, COMMITS)), reverse=True)
 """The releases, newest first."""
 LAST_WITHOUT_INIT = Release(0, 3)  # later checkpoints contain the init of their sandbox
+SET_UP_S = 900.0  # it may download packages
 RESUMED_S = 120.0  # a job that ran when the grid was shut down counts as lost first
 FIRST_WITH_PERSONAL_GRID = Release(0, 5)  # no `Feature`, since no other node depends on it
 ACCOUNT_UID = 47123  # the local account on n2 that has the personal grid
@@ -78,8 +80,13 @@ def this_maker(software: Path = ROOT) -> Maker:
 
 
 def checkout(release: Release) -> Path:
-    """Return the checkout of a release, which is set up at its first use. Skips the test in a clone that lacks the commit."""
-    done = subprocess.run([ROOT / "tools/releases/released.sh", str(release)], capture_output=True, text=True, check=False)
+    """Return the checkout of a release. Skips the test in a clone that lacks the commit.
+
+    The first use sets the checkout up for all tests, so that step has its own time limit and takes none of the test's time.
+    """
+    words = [ROOT / "tools/releases/released.sh", str(release)]
+    with timeouts.paused():
+        done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=SET_UP_S)
     if done.returncode == 3:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stderr

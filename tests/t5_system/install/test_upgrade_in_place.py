@@ -42,9 +42,9 @@ echo $(cat code front.log saved.log)
 
 @pytest.fixture
 def installed():
-    """A copy of the release's checkout. It is not below /tmp, which the machines of a lab do not share."""
+    """A copy of the release's checkout, by hard links. It is not below /tmp, which the machines of a lab do not share."""
     copy = ROOT / f"build/in-place-{os.getpid()}"
-    subprocess.run(["cp", "-a", released.checkout(OLD), copy], check=True)
+    subprocess.run(["cp", "-al", released.checkout(OLD), copy], check=True)
     yield copy
     shutil.rmtree(copy)
 
