@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import IO, Any, Self
 
 import msgspec
 
@@ -62,22 +62,31 @@ class Process:
 
     def start(self) -> None:
         """Start it; returns when it said that it is ready, if it does say so."""
-        kept = self.keeper.filenos() if self.keeper is not None else ()
         if self._popen is not None and self._popen.stdout is not None:
             self._popen.stdout.close()
         with self.log.open("ab") as log:
-            self._popen = subprocess.Popen(
-                [self.python, "-m", *self.words],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                start_new_session=True,
-                cwd="/",
-                pass_fds=kept,
-                env={**os.environ, ENV: ",".join(map(str, kept))},
-            )
+            self._popen = self.launch(log)
         if self._ready:
             self._wait_ready()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether it has never been started."""
+        return self._popen is None
+
+    def launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
+        """Create the process."""
+        kept = self.keeper.filenos() if self.keeper is not None else ()
+        return subprocess.Popen(
+            [self.python, "-m", *self.words],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            start_new_session=True,
+            cwd="/",
+            pass_fds=kept,
+            env={**os.environ, ENV: ",".join(map(str, kept))},
+        )
 
     def _wait_ready(self) -> None:
         assert self._popen is not None
@@ -288,10 +297,11 @@ class FsGrid:
         (self.directory / "settings.json").write_bytes(msgspec.json.encode({"oldest_release": str(Feature.ENCRYPTION.since)}))
         for osd in self.osds:
             Path(osd.words[osd.words.index("--disk") + 1]).mkdir(exist_ok=True)
-        for server in (*self.osds, *self.mrcs):
-            server.start()
-        for server in (*self.osds, *self.mrcs):
-            wait_for((self.directory / f"{server.log.stem.replace('-', '.')}.json").exists, server.log.stem)
+        for servers in (self.mrcs, self.osds):  # an OSD reads the MRCs' keys at its start, and an MRC reads the OSDs when it makes a volume
+            for server in servers:
+                server.start()
+            for server in servers:
+                wait_for((self.directory / f"{server.log.stem.replace('-', '.')}.json").exists, server.log.stem)
         if self.volume:
             self.make_volume(self.volume)
         for mounted in self.mounts:
