@@ -89,6 +89,16 @@ def _files_with(items: list[pytest.Function], lab: str) -> set[Path]:
     return {item.path for item in items if levels.tier(item) == "t5" and lab in item.fixturenames and not hasattr(item.module, lab)}
 
 
+def _uses_second_lab(path: Path) -> bool:
+    return path.name.startswith("test_fs_") or path.parent.name in {"install", "libraries"}
+
+
+def pytest_ignore_collect(collection_path, config):
+    """The extended level has only real-machine tests, so its workers need not import the other tiers."""
+    tier = re.match(r"(t\d)_", collection_path.name)
+    return True if tier and tier[1] not in levels.REAL_TIERS and config.getoption("level") == "extended" else None
+
+
 def pytest_itemcollected(item):
     levels.mark_cited(item)
 
@@ -104,7 +114,7 @@ def pytest_collection_modifyitems(config, items):
     # The files that share a lab form one group, so that the lab starts once and each test finds the same history in every run.
     sharing = dict.fromkeys(_files_with(items, "unlike"), "unlike") | dict.fromkeys(_files_with(items, "grid"), "shared")
     if level == "extended":  # one group would take longer than all other files together take on the other workers
-        sharing |= {path: "shared-fs" for path in _files_with(items, "grid") if path.name.startswith("test_fs_")}
+        sharing |= {path: "shared-second" for path in _files_with(items, "grid") if _uses_second_lab(path)}
     # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
     items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path], levels.tier(item) == "t5" and item.path.name))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
