@@ -51,7 +51,7 @@ CASES = (
     Case("marked", f"XOS_UNDISTURBED_SEEDS=<10|2> {OWN} -p instruments.soak.marked", 180),
     Case("transient-nodes", f"XOS_JOINS=<10000|2000> {OWN} tests/t0_pure/vo/cda/nodes/test_transient_nodes.py", 30),
     Case("neighbours", f"{OWN_T5}/scheduling/test_neighbours.py", 40),
-    Case("slow-tests", f"{OWN} tests/t3_scenarios tests/t5_system", 90),
+    Case("slow-tests", f"{OWN} tests/t3_scenarios tests/t5_system", 100),
 
     # Other projects' programs and tests on a grid.
     Case("cpython-futures", f"tools/fetch/cpython-tests.sh && {T5}/libraries/test_futures_cpython.py", 20),
@@ -71,7 +71,7 @@ CASES = (
     Case("site-heads", f"{T5}/sites/test_site_life.py", 30),
     Case("relay-dies", f"{T5}/network/test_relay_dies.py", 20),
     Case("long-line", f"{T5}/network/test_long_line.py", 30),
-    Case("pages", f"{OWN_T5}/lab", 60),
+    Case("pages", f"{OWN_T5}/lab", 70),
     Case("tutorial-routers", f"{PYTHON} tools/manual/run_tutorial.py --routers docs/tutorial.md tests/transcripts/everyday.md", 30),
     Case("spread", f"{SPREAD_PACKAGES} && {T5}/parallel/test_spread.py", 30),
     Case("cluster", f"{OWN_T5}/owners/test_cluster.py", 15),

@@ -23,7 +23,7 @@ input()
 """
 
 
-@pytest.mark.parametrize("table", ["locks", "files"])
+@pytest.mark.parametrize("table", ["locks", pytest.param("files", marks=pytest.mark.soak(case="slow-tests"))])
 def test_a_greedy_member_gets_nine_tenths_and_the_error_while_another_member_works(table):
     with two_nodes() as (here, _there), contextlib.closing(Groups()) as groups:
         here.mount.ask("home", {"user": BOB.user, "uid": BOB.uid})

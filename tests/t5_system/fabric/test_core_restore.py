@@ -102,6 +102,7 @@ def test_the_only_core_node_is_wiped_and_restored_from_its_nightly_backup(lab):
 
 @pytest.mark.integrity
 @pytest.mark.timeout(600)
+@pytest.mark.soak(case="slow-tests")
 def test_a_damaged_core_node_keeps_its_files_and_another_machine_takes_its_place_only_when_it_is_off(lab):
     lab.out(
         "xos fs mkvol single --replicas 1 --disks name==n1 && echo only here >/xos/demo/single/file && sync /xos/demo/single/file"

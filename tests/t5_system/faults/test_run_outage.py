@@ -36,6 +36,7 @@ def sleepers(grid):
 
 @pytest.mark.integrity
 @pytest.mark.timeout(300)
+@pytest.mark.soak(case="slow-tests")
 def test_foreground_and_parallel_jobs_outlast_a_cut_unless_their_user_gives_up(grid, own_shell):
     here = f"cd {grid.out('mktemp -dp $PWD').strip()};"
     for name, text in FILES.items():

@@ -212,7 +212,7 @@ def play(grid: Grid, seed: int, store: str, rounds: int) -> None:
         grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
 
 
-@pytest.mark.parametrize("store", ["own", "shared"])
+@pytest.mark.parametrize("store", [pytest.param("own", marks=pytest.mark.soak(case="slow-tests")), "shared"])
 def test_a_disturbed_job_gives_the_undisturbed_result_or_is_refused_and_the_bystander_notices_nothing(grid, store):
     play(grid, 3, store, rounds=1)  # with this seed, both work between the checkpoint and the restore
 

@@ -16,12 +16,17 @@ def type_pages(*pages):
 
 @pytest.mark.story
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("pages", [["tutorial.md"], ["run/first-grid.md", "run/upgrading.md", "run/recovery.md"]], ids=lambda pages: pages[-1])
-def test_a_page_can_be_followed_word_for_word(pages):
-    type_pages(*pages)
+def test_a_page_can_be_followed_word_for_word():
+    type_pages("tutorial.md")
 
 
-@pytest.mark.story
+@pytest.mark.soak(case="pages")
+@pytest.mark.timeout(400)
+def test_the_first_steps_of_an_operator_can_be_followed_word_for_word():
+    type_pages("run/first-grid.md", "run/upgrading.md", "run/recovery.md")
+
+
+@pytest.mark.soak(case="pages")
 @pytest.mark.timeout(400)
 def test_files_terminals_arrays_ssh_and_logins_work_as_their_transcript_shows():
     type_pages(DOCS.parent / "tests/transcripts/everyday.md")

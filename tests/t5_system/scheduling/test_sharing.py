@@ -221,6 +221,7 @@ def test_a_preempted_job_goes_on_without_a_repeated_line_and_one_with_a_lock_is_
 
 @pytest.mark.integrity
 @pytest.mark.timeout(400)
+@pytest.mark.soak(case="slow-tests")
 def test_a_checkpointed_job_fills_a_gap_leaves_it_and_goes_on_without_a_repeated_line(both):
     size = json.loads(both.out("xos nodes --json --where node==n2"))[0]["ledger"]["capacity"]["memory_bytes"]
     folder = both.out("mktemp -dp $PWD").strip()
