@@ -13,7 +13,7 @@ from xtreemos.xtreemfs.model import Layout, Replica, VolumePolicy, VolumeRecord,
 from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
 from xtreemos.xtreemfs.mrc.fsck.objects import Columns
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import past, schema
+from xtreemos.xtreemfs.mrc.machine import past, placements, schema
 from xtreemos.xtreemfs.mrc.machine.model import LOST, UNLINKED
 from xtreemos.xtreemfs.protocol.messages import ColumnRow
 
@@ -88,6 +88,22 @@ def test_a_file_that_was_moved_and_deleted_gets_the_layout_of_its_snapshots_and_
     assert (layout.osds, layout.version > objects.LAYOUTS_LEAP) == ({"n3"}, True)
     assert (inode.flags, inode.size) == (LOST | UNLINKED, 7 * MIB)
     assert (look(world, rows, since=since), rules.check(world.kv)) == ([lost], [])
+
+
+@pytest.mark.parametrize("is_unlinked", [False, True])
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_file_that_was_found_again_is_repaired_after_its_removal_although_a_snapshot_has_it_as_lost(is_unlinked, is_changed):
+    world, ino = copied("n1")
+    world.run(do.MakeSnapshot(1, 77, "before", 10**9, nightly=False))
+    world.run(do.CatchUp(ino, 0, -1, 0, 0, is_lost=True))
+    world.run(do.MakeSnapshot(1, 78, "after", 2 * 10**9, nightly=False))
+    if is_changed:
+        world.set(ino, mode=0o600)
+    mend(world, look(world, {"n1": [], "n2": [ColumnRow(ino, 0, "there", 6 * MIB, 4096, is_unlinked)]})[:1])
+    world.unlink("f")
+    file = placements.find(world.kv, ino)
+    assert (file.is_live, file.layout.osds, file.inode.lacks_data) == (False, {"n2"}, False)
+    assert file.inode.flags & LOST, "the size in that snapshot is outdated"
 
 
 def test_a_column_that_its_osd_misses_is_lost_although_others_are_there(world):

@@ -314,6 +314,7 @@ def _take_over(state: State, ino: int, layout: Layout, rows: Mapping[int, tuple[
     for osd in state.cold(ino).struck:
         state.put_struck(osd, ino, None)
     state.put_cold(ino, layout=layout)
+    past.mark_found(state.kv, ino)
     width = len(layout.replicas[0].osds)
     size = layout.size_from_columns(tuple(rows[column][1].length if column in rows else 0 for column in range(width)))
     _resize(state, ino, size, sum(row.taken_bytes for _osd, row in rows.values()) // 512, is_unlinked=is_unlinked)

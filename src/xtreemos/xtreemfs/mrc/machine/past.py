@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import NUMBER_BITS, Layout, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.kv import Kv, Row
-from xtreemos.xtreemfs.mrc.machine.model import DIRECTORY_BYTES, ROOT_NUMBER, TYPE_SHIFT, Cold, Inode, Name, Snapshot
+from xtreemos.xtreemfs.mrc.machine.model import DIRECTORY_BYTES, ROOT_NUMBER, TYPE_SHIFT, UNLINKED, Cold, Inode, Name, Snapshot
 
 FOLDER_NUMBER: Final = 0
 """No inode has this number: in each volume that has snapshots it is the folder of them, `.snapshots`."""
@@ -131,6 +131,18 @@ def largest_size(kv: Kv, inode: Inode) -> int:
     key = schema.inode_key(inode.ino)
     held = (kv.get(prefix(inode.volume, row.number) + key) for row in of_volume(kv, inode.volume) if not row.going)
     return max([inode.size, *(_to_inode(value[1:]).size for value in held if value is not None and value != NONE)])
+
+
+def mark_found(kv: Kv, ino: int) -> None:
+    """Record in the snapshots that have a file as `LOST` that its layout names data again.
+
+    Their versions stay unreadable. But once the file is removed, the newest one decides whether repair serves the older ones.
+    """
+    key, volume = schema.inode_key(ino), ino >> NUMBER_BITS
+    keep(kv, (key,))
+    for place in (prefix(volume, row.number) + key for row in of_volume(kv, volume)):
+        if (held := kv.get(place)) is not None and held != NONE and (inode := _to_inode(held[1:])).lacks_data:
+            kv.put(place, THERE + _encode(msgspec.structs.replace(inode, flags=inode.flags | UNLINKED)))
 
 
 def last_kept(kv: Kv, key: bytes) -> tuple[bytes, bytes] | None:
