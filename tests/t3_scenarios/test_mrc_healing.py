@@ -26,6 +26,7 @@ from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.mrc import fencing
 from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
 from xtreemos.xtreemfs.mrc.fsck.driver import open_checked
+from xtreemos.xtreemfs.mrc.machine import past
 from xtreemos.xtreemfs.mrc.machine.apply import last_seq
 from xtreemos.xtreemfs.mrc.machine.history import SKIPPED_MIN
 from xtreemos.xtreemfs.mrc.machine.model import Transit
@@ -38,6 +39,7 @@ from xtreemos.xtreemfs.protocol.health import FileCounts
 from xtreemos.xtreemfs.protocol.messages import Grant, Held, Release
 from xtreemos.xtreemfs.protocol.repair import PIECE_BYTES, Hashes, Healed, Only, OnlyAt, OsdDrain
 from xtreemos.xtreemfs.protocol.replicas import SetCopies, Strike
+from xtreemos.xtreemfs.protocol.snapshots import RemoveSnapshot
 
 pytestmark = [
     pytest.mark.needs("uid 0"),
@@ -645,6 +647,63 @@ async def drain(world, ino, osd):
     await raw(world.osds, "osd.drain", OsdDrain(on=False), name=osd)
 
 
+async def outgrow(world, monkeypatch, how):
+    """Return a file of which the object servers keep far more bytes than any snapshot reads, and than repair has steps for."""
+    for module in (transfers, replication):
+        monkeypatch.setattr(module, "STEP_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(transfers, "SLACK", 3)
+    ino = await world.write("f", os.urandom(100_000))
+    await world.snapshot("s")
+    await world.change(ino, 50_000, os.urandom(14 * PIECE_BYTES))
+    if how == "removed":
+        await world.remove(ino)
+    else:  # the emptied column stays whole, because the older snapshot is read through it
+        await world.snapshot("gone")
+        await world.change(ino, 0, b"short", anew=True)
+        await world.client.call("mrc.rmsnapshot", RemoveSnapshot(world.client.who, "vol", "gone"))
+        del world.then[max(world.then)]
+        await until(lambda: len(past.of_volume(world.server.store.kv, world.volume.id)) == 1)
+    await world.settle()
+    return ino
+
+
+@pytest.mark.parametrize("how", ["removed", "emptied"])
+def test_a_file_that_grew_after_its_snapshot_is_drained_without_the_bytes_that_nobody_reads(tmp_path, monkeypatch, how):
+    async def use(osds):
+        async with World(osds).running() as world:
+            ino = await outgrow(world, monkeypatch, how)
+            await drain(world, ino, *world.at(ino))
+            await world.check_all()
+            assert world.path(*world.at(ino), ino).stat().st_size <= 2 * PIECE_BYTES
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+@pytest.mark.parametrize(("how", "fault"), [("removed", "blocks"), ("removed", "column"), ("emptied", "blocks")])
+def test_a_file_that_grew_after_its_snapshot_is_healed_from_a_shorter_replica(tmp_path, monkeypatch, how, fault):
+    async def use(osds):
+        async with World(osds).running() as world:
+            ino = await outgrow(world, monkeypatch, how)
+            (first,) = world.at(ino)
+            await world.client.call("mrc.setcopies", SetCopies(world.client.who, "vol", 2))
+            await until(lambda: len(world.at(ino)) == 2)
+            await world.settle()
+            layout = world.layout(ino)
+            path = world.path(first, ino) if how == "removed" else kept_blocks(world, first, ino)[max(world.then) + 1, 0][0]
+            if fault == "column":
+                path.unlink()
+            else:
+                flip(path, 0)
+                flip(path, 13 * PIECE_BYTES)
+            assert await world.scrub() == {ino}
+            await until(lambda: not osds.servers[first].store.damage.rows)
+            await world.wait_health(is_whole)
+            assert world.layout(ino) == layout, "it is healed in place, and not given up"
+            await world.check_all()
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
 def repair_offline(world):
     """Run the comparison and the repairs of fsck on the stopped metadata server; return the findings."""
     servers = world.osds.servers.items()
@@ -660,9 +719,11 @@ def repair_offline(world):
 
 
 @pytest.mark.log_warnings("older than the data|all files are compared")
-@pytest.mark.parametrize("moved", ["never", "before its removal", "after its removal"])
-def test_the_snapshot_of_a_file_that_a_restore_has_lost_is_read_and_drained(tmp_path, monkeypatch, moved):
-    monkeypatch.setattr(transfers, "STEP_BYTES", PIECE_BYTES)  # a copy refuses a column that exceeds the recorded size by so much
+@pytest.mark.parametrize(
+    ("moved", "is_removed_again"), [("never", False), ("never", True), ("before its removal", False), ("after its removal", False)]
+)
+def test_the_snapshot_of_a_file_that_a_restore_has_lost_is_read_and_drained(tmp_path, monkeypatch, moved, is_removed_again):
+    monkeypatch.setattr(transfers, "STEP_BYTES", PIECE_BYTES)  # a copy ends so far beyond the recorded size
 
     async def use(osds):
         world, data = World(osds), os.urandom(100_000)
@@ -690,11 +751,16 @@ def test_the_snapshot_of_a_file_that_a_restore_has_lost_is_read_and_drained(tmp_
         async with world.running():
             assert await world.read_as_client(ino, snapshot) == data
             await world.wait_health(lambda files: files.lost)
+            if is_removed_again:
+                world.contents[ino] = b""  # the restore has brought its name back
+                await world.remove(ino)
             (osd,) = world.at(ino)
             assert (await world.server.repairing.survey()).at[osd] == 1, "a drain waits for it"
             await drain(world, ino, osd)
             await world.check_all()
             await world.settle()
+            if is_removed_again:
+                return
             with pytest.raises(FsError, match="after the backup"):
                 await world.client.acquire(ino, 1, "r")
         (finding,) = repair_offline(world)

@@ -16,13 +16,13 @@ import msgspec
 from xtreemos.xtreemfs.auth.capability import Fence
 from xtreemos.xtreemfs.checksums import sums_of
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import SUM_BYTES
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES
 from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.disk_store import DiskStore
 from xtreemos.xtreemfs.osd.model import DamageRow, Key
 from xtreemos.xtreemfs.osd.packed import is_packed
 from xtreemos.xtreemfs.osd.snapshot_blocks import GROUP, Layer
-from xtreemos.xtreemfs.osd.sources import Sources, runs
+from xtreemos.xtreemfs.osd.sources import Sources, clipped, runs
 from xtreemos.xtreemfs.osd.store import Entry, Store
 from xtreemos.xtreemfs.protocol.repair import PIECE_BYTES, STEP_BYTES, Healed, OsdCondemn, OsdHashes, OsdHeal
 
@@ -76,6 +76,7 @@ class Heal:
         self._current, self._outdated = (some.each() for some in sources)
         self._key, self._is_unchecked = Key(m.ino, m.column), False
         self._bad, self._sent, self._reason = m.bad, 0, ""
+        self._end = m.needed or FILE_BYTES_MAX
         self._refusal = "no other replica has the block"
         """Why the current replicas could not supply the last block."""
 
@@ -116,7 +117,7 @@ class Heal:
             is_current = sources in self._current
             try:
                 asked = message if is_current else msgspec.structs.replace(message, rights=m.outdated_rights or m.rights)
-                found, data = await sources.ask(asked, with_bytes=True, without=younger)
+                found, data = clipped(await sources.ask(asked, with_bytes=True, without=younger), m.needed)
             except FsError as error:
                 self._refusal = error.message if is_current else self._refusal
                 continue
@@ -138,10 +139,11 @@ class Heal:
             async with entry.lock:
                 column = entry.column
                 self._is_unchecked = column is not None and not column.trusted
-                if column is None or not column.trusted or at >= column.length:
+                if column is None or not column.trusted or at >= min(column.length, self._end):
                     return -1
                 with store.disk_errors.translated(self._key):
                     at, bad = await store.thread(column.check, at)
+                    bad = [block for block in bad if block * SUM_BYTES < self._end]
                     if bad and is_packed(column):
                         column = await store.unpack(entry, shelf, is_clean=True)
             for block in bad:
@@ -171,7 +173,8 @@ class Heal:
             column = entry.column
             if column is None or not column.trusted:
                 return True
-            is_still = max(offer.epoch, store.fence(self._key.ino, column).epoch) <= epoch and offer.length == column.length
+            is_as_long = offer.length == min(column.length, self._end)
+            is_still = is_as_long and max(offer.epoch, store.fence(self._key.ino, column).epoch) <= epoch
             with store.disk_errors.translated(self._key):
                 is_done = await store.thread(
                     lambda: column.heal(block, offer.data, is_certain=may_overrule and is_still and epoch > 0)
@@ -189,9 +192,10 @@ class Heal:
             return -1  # no snapshot reads this layer any more
         if layer.length < 0:
             raise FsError(errno.EIO, f"the length of column {key.column} of file {key.ino:x} in a snapshot is lost")
-        length = await store.length_then(key, snapshot)
+        length = min(await store.length_then(key, snapshot), self._end)
         with store.disk_errors.translated(key):
-            groups = [group for group in await store.thread(shelf.past.groups, key, m.layer) if group * PIECE_BYTES >= m.at]
+            kept = await store.thread(shelf.past.groups, key, m.layer)
+        groups = [group for group in kept if m.at <= group * PIECE_BYTES < self._end]
         for group in groups[: STEP_BYTES // PIECE_BYTES]:
             good: dict[int, bytes] = {}
             for block in await store.bad_past(entry, m.layer, group):
@@ -244,11 +248,13 @@ class Heal:
 
     async def _fill(self, shelf: DiskStore, column: Column, at: int) -> int:
         store, m, mark = self._store, self._m, shelf.marks.mark(self._key)
+        needed = 0 if m.layer else m.needed  # the limit of a layer does not apply to the live column
         for _piece in range(STEP_BYTES // PIECE_BYTES):
-            found, data = await self._sources.ask(OsdHashes(m.rights, m.column, at, PIECE_BYTES), with_bytes=True)
+            answer = await self._sources.ask(OsdHashes(m.rights, m.column, at, PIECE_BYTES), with_bytes=True)
+            found, data = clipped(answer, needed)
             if found.epoch > m.epoch:
                 raise FsError(errno.EBUSY, f"file {m.ino:x} is being written")
-            if mark is not None and mark.clean and mark.length != found.length:
+            if mark is not None and mark.clean and min(mark.length, needed or mark.length) != found.length:
                 raise FsError(errno.EIO, f"the other replica of file {m.ino:x} has {found.length} bytes, not {mark.length}")
             store.space.admit(shelf, len(data))
             for begin, part, is_hole in runs(found, data):

@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.osd.passthrough import PassthroughDescriptors
 from xtreemos.xtreemfs.osd.service import Service
 from xtreemos.xtreemfs.osd.snapshot_blocks import Spoils
-from xtreemos.xtreemfs.osd.sources import Sources, runs
+from xtreemos.xtreemfs.osd.sources import Sources, clipped, runs
 from xtreemos.xtreemfs.osd.store import Check, Ranges, Store
 from xtreemos.xtreemfs.protocol.calls import message_of
 from xtreemos.xtreemfs.protocol.repair import (
@@ -319,7 +319,8 @@ class _Pull:
 
     async def _ask(self, at: int, length: int, *, with_bytes: bool, number: int = 0) -> tuple[Hashes, Buffer]:
         m = self._m
-        return await self._sources.ask(OsdHashes(m.rights, m.column, at, length, m.snapshot, number, m.since), with_bytes=with_bytes)
+        message = OsdHashes(m.rights, m.column, at, length, m.snapshot, number, m.since)
+        return clipped(await self._sources.ask(message, with_bytes=with_bytes), m.needed)
 
     async def _take(self, found: Hashes, data: Buffer) -> None:
         """Have the blocks from `found.at` on as they are there; `data`: they came already."""

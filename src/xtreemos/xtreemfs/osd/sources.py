@@ -70,6 +70,16 @@ class Sources:
         return found, answer.tail
 
 
+def clipped(answer: tuple[Hashes, Buffer], needed: int) -> tuple[Hashes, Buffer]:
+    """Return an answer as if its column ended at byte `needed`, which begins a block; 0 leaves the answer as it is."""
+    found, data = answer
+    if not needed or found.length <= needed:
+        return answer
+    left = max(0, needed - found.at)
+    hashes = found.hashes[: left // SUM_BYTES * HASH_BYTES]
+    return msgspec.structs.replace(found, length=needed, hashes=hashes), memoryview(data)[:left]
+
+
 def runs(found: Hashes, data: Buffer) -> Iterator[tuple[int, memoryview, bool]]:
     """Cut the bytes of an answer into runs of data and of holes: (offset in the column, bytes, whether they are a hole)."""
     view, begin = memoryview(data), 0

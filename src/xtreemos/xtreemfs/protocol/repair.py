@@ -85,6 +85,8 @@ class OsdPull(Message, frozen=True, array_like=True):
     """The file is a removed one that a snapshot has. It is taken even if an earlier replica was deleted here, and recorded as by `osd.unlinked`."""
     length_max: int = 0
     """A source that says that its column is longer is not believed; 0: there is no limit."""
+    needed: int = 0
+    """Nobody reads beyond this byte, a multiple of PIECE_BYTES, so a longer column is copied only so far; 0: all of it is needed."""
 
 
 class Pulled(Message, frozen=True, array_like=True):
@@ -120,6 +122,8 @@ class OsdHeal(Message, frozen=True, array_like=True):
     """OSDs with replicas that were struck out. They are asked last, and only blocks that fit the stored checksums are taken from them."""
     outdated_rights: Rights | None = None
     """To read there: an unfinished copy may have left the next layout version."""
+    needed: int = 0
+    """As in `OsdPull`, of `layer`: later bytes are not checked, and other replicas may lack them."""
 
 
 class Suspect(Message, frozen=True, array_like=True):

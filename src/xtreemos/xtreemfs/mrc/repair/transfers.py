@@ -13,7 +13,7 @@ import msgspec
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.xtreemfs.errors import FsError, errno_of
-from xtreemos.xtreemfs.model import Capability, Replica, SessionToken
+from xtreemos.xtreemfs.model import Capability, Layout, Replica, SessionToken
 from xtreemos.xtreemfs.mrc.machine import past
 from xtreemos.xtreemfs.mrc.machine.model import UNLINKED
 from xtreemos.xtreemfs.mrc.machine.placements import File
@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.repair.paths import printable
 from xtreemos.xtreemfs.mrc.repair.throttle import Throttle
 from xtreemos.xtreemfs.protocol.messages import Rights
-from xtreemos.xtreemfs.protocol.repair import COPIER, STEP_BYTES, Healed, OsdHeal, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol.repair import COPIER, PIECE_BYTES, STEP_BYTES, Healed, OsdHeal, OsdPull, Pulled
 
 log = logging.getLogger(__name__)
 
@@ -59,12 +59,25 @@ class Transfers:
             lambda: core.directory.state.storage.repair_bytes_s / max(1, len(core.directory.state.mrcs_at(core.site)))
         )
 
+    def _largest_size(self, file: File) -> int:
+        """Return the largest size of a file, which may be growing, now or in a snapshot."""
+        inode = self._core.state.find_inode(file.inode.ino) or file.inode
+        return past.largest_size(self._core.journal.store.kv, inode)
+
+    def _limits(self, file: File, layer: int) -> tuple[int, int]:
+        """Return `OsdPull.length_max` and `OsdPull.needed` for the live column (`layer` 0) or an old state; one of them is 0.
+
+        The metadata knows how long a live file is, so a source that claims much more is lying. It does not know how long a file was
+        at its removal, or in a removed snapshot. Honest sources may keep such bytes, but nobody reads them.
+        """
+        limit = column_limit(file.layout, self._largest_size(file))
+        return (0, limit) if layer or _is_removed(file) else (limit, 0)
+
     def _count(self, file: File, osd: str, steps: int, sent: int) -> None:
         """Charge a step. FsError(EPROTO): the server has taken far more steps than the file and its snapshots need."""
         self.throttle.charge(min(max(0, sent), 2 * STEP_BYTES))
-        kv, inode = self._core.journal.store.kv, self._core.state.find_inode(file.inode.ino) or file.inode  # it may be growing
-        layers = 2 + len(past.of_volume(kv, inode.volume))
-        if steps > SLACK * layers * (1 + past.largest_size(kv, inode) // STEP_BYTES):
+        layers = 2 + len(past.of_volume(self._core.journal.store.kv, file.inode.volume))
+        if steps > SLACK * layers * (1 + self._largest_size(file) // STEP_BYTES):
             raise FsError(errno.EPROTO, f"the object server on {osd} does not come to an end")
 
     async def pull(self, copy: Copy, *, is_alone: bool, is_held: bool) -> None:
@@ -74,7 +87,6 @@ class Transfers:
         file, (source, *rest) = copy.file, copy.sources
         size, steps = past.largest_size(self._core.journal.store.kv, file.inode), Counter[int]()
         others = [replica for replica in rest if replica.past <= source.past]
-        is_removed = not file.is_live or bool(file.inode.flags & UNLINKED)
 
         async def make(column: int, snapshot: int = 0, keep: int = 0, since: int = 0) -> Pulled:
             here, at = copy.target.osds[column], 0
@@ -90,8 +102,9 @@ class Transfers:
                     epoch,
                 )
                 fields = {"at": at, "make": size > 0, "snapshot": snapshot, "keep": keep, "since": since, "others": more}
-                length_max = size + STEP_BYTES if is_held and not snapshot else 0
-                order = msgspec.structs.replace(order, revive=is_removed, length_max=length_max, **fields)
+                length_max, needed = self._limits(file, snapshot)  # for each order, because a snapshot may have been made meanwhile
+                fields |= {"length_max": length_max if is_held else 0, "needed": needed}
+                order = msgspec.structs.replace(order, revive=_is_removed(file), **fields)
                 found = await self._osds.pull(here, order)
                 steps[column] += 1
                 self._count(file, here, steps[column], found.sent)
@@ -136,7 +149,9 @@ class Transfers:
                 order = msgspec.structs.replace(
                     order, outdated=outdated, outdated_rights=rights_to_copy(self._core, file, here, ahead=1)
                 )
-            step = await self._osds.heal(here, msgspec.structs.replace(order, layer=found.layer, at=found.at, bad=found.bad))
+            _length_max, needed = self._limits(file, found.layer)
+            order = msgspec.structs.replace(order, layer=found.layer, at=found.at, bad=found.bad, needed=needed)
+            step = await self._osds.heal(here, order)
             reason, unchecked = found.reason or printable(step.reason, REASON_CHARS), found.unchecked or step.unchecked
             found, steps = msgspec.structs.replace(step, reason=reason, unchecked=unchecked), steps + 1
             self._count(file, here, steps, step.sent)
@@ -153,6 +168,16 @@ class Transfers:
                 await empty(self._core, self._osds, osd, ((file.inode.ino, len(copy.target.osds), file.layout.version + 1),))
             except XosError as error:
                 log.info("a part of a replica of inode %x may be left on %s: %s", file.inode.ino, osd, error.line())
+
+
+def column_limit(layout: Layout, size: int) -> int:
+    """Return how many bytes of a column repair copies at most for a file of `size` bytes; a multiple of PIECE_BYTES."""
+    return -(-layout.stored(size) // PIECE_BYTES) * PIECE_BYTES + STEP_BYTES
+
+
+def _is_removed(file: File) -> bool:
+    """Tell whether only snapshots read a file."""
+    return not file.is_live or bool(file.inode.flags & UNLINKED)
 
 
 async def empty(core: Core, osds: Osds, osd: str, files: tuple[tuple[int, int, int], ...]) -> list[int]:

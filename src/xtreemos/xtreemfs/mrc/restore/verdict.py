@@ -96,7 +96,7 @@ def judge(
     (epoch, version), columns = known[best], left[best]
     current = {at for at in left if known.get(at, (0, 0)) == known[best]}
     outdated = tuple(osd for at, replica in enumerate(layout.replicas) if at not in current for osd in replica.osds)
-    # An unlinked file catches up, too: its snapshots are read through its layout, and repair copies no column far beyond its size.
+    # An unlinked file catches up, too: its snapshots are read and repaired through its layout.
     verdict = verdict._replace(outdated=outdated, layout_version=version)
     size = layout.size_from_columns(tuple(one.length for one in columns))
     if epoch or (had_writer and size != inode.size):
