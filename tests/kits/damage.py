@@ -38,6 +38,7 @@ _KINDS = {
     GRANTING: "node/tags node/balance node/cluster-owners node/folders.json node/vo/*/head-consent.json node/trusts",
     OPTIONAL: """node/grow.json node/fs/*/mrc/group.json node/fs/*/standby/*/group.json node/cluster.json
         node/vo/*/site/head.secret node/moved.json node/trusts.json""",
+    Fate("", "only a node with GPUs has it, and counts a damaged one as empty"): "node/gpu-self-test.json",
     Fate("stores", "rebuilt from its spare copy"): "node/accounts.sqlite*",
     Fate(
         "stores", "begun anew, or without the ended attempts that have changed; an older copy is not noticed"

@@ -7,11 +7,11 @@ never called idle. The figures come from nodes, so the types have bounds that de
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
-from xtreemos.foundation.clocks import span
+from xtreemos.foundation import gpu_use_text
 
 FIELD: Final = "gpu_use"
 """The name of a `GpuUse` in an exit record and in `--json`."""
@@ -24,7 +24,6 @@ _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 _Bytes = Annotated[int, msgspec.Meta(ge=0, le=_BYTES_MAX)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=_COUNT_MAX)]
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
-_Number = TypeVar("_Number", int, float)
 
 
 class Reading(msgspec.Struct, frozen=True):
@@ -59,30 +58,15 @@ class GpuUse(msgspec.Struct, frozen=True, gc=False):
 
     def busy_text(self, *, has_ended: bool) -> str:
         """Say how busy the cards are."""
-        return _text(self.busy, self.busy_mean, self.busy_max, "{:.0%}".format, has_ended=has_ended)
+        return gpu_use_text.busy(msgspec.structs.asdict(self), has_ended=has_ended)
 
     def memory_text(self, size: Callable[[int], str], *, has_ended: bool) -> str:
         """Say how much of the cards' memory is used."""
-        text = _text(self.memory_bytes, self.memory_bytes_mean, self.memory_bytes_max, size, has_ended=has_ended)
-        return f"{text} of {size(self.capacity_bytes)}" if self.capacity_bytes and self.memory_bytes_max is not None else text
+        return gpu_use_text.memory(msgspec.structs.asdict(self), size, has_ended=has_ended)
 
     def idle_text(self, *, has_ended: bool) -> str:
         """Point out the idle cards; "" if none is known to be idle."""
-        if not self.idle_count:
-            return ""
-        which = "the booked GPU" if self.count == 1 else f"{self.idle_count} of the {self.count} booked GPUs"
-        if has_ended:
-            return f"{which} {'was' if self.idle_count == 1 else 'were'} idle for the job's last {span(self.idle_s)}"
-        return f"{which} {'has' if self.idle_count == 1 else 'have'} been idle for {span(self.idle_s)}"
-
-
-def _text(
-    now: _Number | None, mean: _Number | None, peak: _Number | None, as_text: Callable[[_Number], str], *, has_ended: bool
-) -> str:
-    if mean is None or peak is None:
-        return "unknown"
-    past = f"mean {as_text(mean)}, peak {as_text(peak)}"
-    return past if has_ended else f"now {'unknown' if now is None else as_text(now)}, {past}"
+        return gpu_use_text.idle(msgspec.structs.asdict(self), has_ended=has_ended)
 
 
 def decoded(value: Any) -> GpuUse | None:

@@ -160,7 +160,7 @@ class Features:
     def __init__(self, node: Node, open_vo: Callable[[VoEntry], Awaitable[object]]) -> None:
         self._node = node
         self._has_grid_files = node.config.files == "grid"
-        self.core = CoreService(node)
+        self.core = CoreService(node, self._of_grid)
         self.quorum = Quorum(node)
         self.sites = Sites(node)
         self._build_jobs()
@@ -251,6 +251,10 @@ class Features:
             *([CopiedFolders(jobs, self.results)] if self._has_grid_files else []),
             *self._services(),
         ]
+
+    async def _of_grid(self) -> dict[str, bool]:
+        """Return what a core node tells agents about the kind of its grid."""
+        return {}
 
     def _gpu_hooks(self) -> list[Component | JobHook]:
         """A job that is restored gets its card before its sandbox is described."""

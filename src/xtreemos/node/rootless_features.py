@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
+from xtreemos.aem.scheduling.rootless import LENDS_GPUS, PERSONAL_GRID
 from xtreemos.foundation.identity.accounts import Accounts
 from xtreemos.foundation.linux.cgroups import Cgroups
 from xtreemos.foundation.rootless.trees import ProcessTrees
@@ -24,6 +26,7 @@ from xtreemos.node.monitoring.job_clocks import LimitWarnings
 from xtreemos.node.monitoring.processes import Processes
 from xtreemos.node.output.saved_output import SavedOutput
 from xtreemos.node.personal.jobs import AccountJobs
+from xtreemos.node.personal.state import Places
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rootless import cards
 from xtreemos.node.rootless.jobs import BatchTmpdirs, OwnAccounts, RootlessJobs, make_local_home
@@ -37,6 +40,11 @@ from xtreemos.node.vo import own_release
 
 class RootlessFeatures(Features):
     """The other features are constructed, too, but are never started."""
+
+    async def _of_grid(self) -> dict[str, bool]:
+        """The record also knows the GPUs of a machine that is not connected, or whose driver has not answered yet."""
+        record = await asyncio.to_thread(Places(self._node.paths.dir.parent).load)
+        return {PERSONAL_GRID: True, LENDS_GPUS: record.lends_gpus}
 
     def in_order(self) -> list[Component | JobHook]:
         """The order is that of `Features.in_order`."""

@@ -26,7 +26,7 @@ def assert_survive(trial, workloads):
     assert trial.outcomes(workloads) == {one.name: SURVIVES for one in workloads}
 
 
-@pytest.mark.soak(case="slow-tests")
+@pytest.mark.story
 @pytest.mark.timeout(600)
 def test_pools_and_a_server_survive_a_migration_and_a_power_cut(lab):
     assert_survive(Trial(lab, interval_s=5), [one for one in WORKLOADS if one.is_usual])

@@ -10,6 +10,7 @@ from xtreemos.adapters.batch.injob import clock
 from xtreemos.adapters.batch.slurm_looking import Listing
 from xtreemos.adapters.batch.slurm_options import VERSION
 from xtreemos.errors import NotFound, UsageError
+from xtreemos.foundation import gpu_use_text
 from xtreemos.jobs.model import Job, State
 
 USAGE: Final = "Usage: seff JOB..."
@@ -74,17 +75,20 @@ def _efficiency(job: Job) -> list[str]:
 
 def _of_gpus(job: Job) -> list[str]:
     """Slurm's report has no such lines, so they follow all of its own."""
-    from xtreemos.aem import gpu_use  # it imports msgspec, without which the other batch commands start faster
-
-    if (use := gpu_use.decoded(job.gpu_use or None)) is None:
-        return ["GPU Utilization: unknown", "GPU Memory Utilized: unknown"] if tables.figure(job, "gpus") else []
-    idle = use.idle_text(has_ended=job.state.is_end)
-    return [
-        f"GPUs: {use.count}",
-        f"GPU Utilization: {use.busy_text(has_ended=job.state.is_end)}",
-        f"GPU Memory Utilized: {use.memory_text(_size, has_ended=job.state.is_end)}",
-        *([f"WARNING: {idle}."] if idle else []),
-    ]
+    use, has_ended = job.gpu_use, job.state.is_end
+    unknown = ["GPU Utilization: unknown", "GPU Memory Utilized: unknown"] if tables.figure(job, "gpus") else []
+    if not use.get("count"):
+        return unknown
+    try:
+        idle = gpu_use_text.idle(use, has_ended=has_ended)
+        return [
+            f"GPUs: {use['count']:d}",
+            f"GPU Utilization: {gpu_use_text.busy(use, has_ended=has_ended)}",
+            f"GPU Memory Utilized: {gpu_use_text.memory(use, _size, has_ended=has_ended)}",
+            *([f"WARNING: {idle}."] if idle else []),
+        ]
+    except (KeyError, TypeError, ValueError, OverflowError):  # the job's node has reported malformed figures
+        return unknown
 
 
 def _size(size_bytes: int) -> str:

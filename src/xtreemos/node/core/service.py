@@ -9,13 +9,12 @@ import asyncio
 import functools
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from xtreemos.aem.discovery.need import SMALL_MAX
-from xtreemos.aem.scheduling.rootless import LENDS_GPUS, PERSONAL_GRID
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
@@ -33,7 +32,6 @@ from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.core.store import FabricStore
 from xtreemos.node.jobs.service import NotForYou, guarded
-from xtreemos.node.personal.state import Places
 from xtreemos.node.renewing import renew
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.account import RevokedClients
@@ -80,8 +78,10 @@ CDA_METHODS = (
 class CoreService(Component):
     """`grid`, `system`, `fabric_disk` and `fabric_store` are None on a node that is not core."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, of_grid: Callable[[], Awaitable[dict[str, bool]]]) -> None:
+        """`of_grid` returns further fields for the answer to `standing_on`."""
         self._node = node
+        self._of_grid = of_grid
         self.grid = load_grid(node.paths.private) if node.config.core else None
         self.system: SystemAccount | None = None
         self.fabric_disk: FabricDisk | None = None
@@ -216,14 +216,7 @@ class CoreService(Component):
         answer = await (await runtime.served_cda()).call(name, call.caller, params)
         if name != "standing_on":
             return answer
-        return answer | runtime.node_news(call.caller.name) | await self._of_personal_grid()
-
-    async def _of_personal_grid(self) -> dict[str, bool]:
-        """The record also knows the GPUs of a machine that is not connected, or whose driver has not answered yet."""
-        if not self._node.config.rootless:
-            return {}
-        record = await asyncio.to_thread(Places(self._node.paths.dir.parent).load)
-        return {PERSONAL_GRID: True, LENDS_GPUS: record.lends_gpus}
+        return answer | runtime.node_news(call.caller.name) | await self._of_grid()
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard, release}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""

@@ -48,7 +48,7 @@ CLIENT: Final = (
     "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
     "foundation/plantable.py", "foundation/platform.py", "foundation/exits.py", "foundation/distribution.py", "foundation/releases.py",
     "adapters/__init__.py", "adapters/drmaa.py", "aem/definition/prologue.py", "foundation/batchfiles.py", "foundation/documents.py", "foundation/stdout.py",
-    "foundation/terminal_text.py",
+    "foundation/terminal_text.py", "foundation/gpu_use_text.py",
     "aem/jsdl.py", "adapters/gridrpc.py",
     *(
         str(path.relative_to(modules() / "xtreemos"))

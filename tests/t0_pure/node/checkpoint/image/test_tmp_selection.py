@@ -49,6 +49,7 @@ def test_a_checkpoint_takes_no_large_unused_entry_that_is_newer_than_its_job():
 
 def test_a_job_that_need_not_move_stays_with_the_files_that_it_might_lose(monkeypatch):
     saver = Mock(check_no_loss=AsyncMock(), requirements=AsyncMock(), _with_addresses=AsyncMock(), spare_bytes=lambda **_: 0)
+    saver.cards.bytes_to_copy = AsyncMock(return_value=0)
     saver.pids.return_value, saver._tmp_job.return_value = [], {}
     saver._survey_tmp.return_value = dump_restore._TmpSurvey(left_out={"tmp/big": "/tmp/big (2000 MiB)"})
     monkeypatch.setattr(dump_restore, "replace", lambda *_, **__: Mock(folders=(), uid=1))

@@ -148,7 +148,7 @@ def test_memory_that_forks_share_counts_once_against_the_limit_and_the_quota(mon
     )
     saver.jobs.usage().memory_bytes, saver.jobs.cgroups.memory_limit.return_value = 510 * MIB, GIB
     place = Mock(spare_bytes=lambda: GIB)
-    sizes = asyncio.run(Chains(saver, AsyncMock())._sizes(Mock(), place))
+    sizes = asyncio.run(Chains(saver, AsyncMock())._sizes(Mock(cards=()), place))
     assert CheckpointStrategy().choose(sizes, None, is_urgent=False) is Way.WHOLE
     draft = Draft(saver, None, place, Mock(layers=()), sizes, name="j")
     asyncio.run(Checkpoints.prepare(Mock(_saver=saver, _warn_if_tied=AsyncMock()), place, Mock(), None, draft))

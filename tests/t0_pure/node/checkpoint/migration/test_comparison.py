@@ -19,7 +19,7 @@ class Source(MigrationSource):
             captures=captures,
             requirements=lambda *_job: asyncio.sleep(0, Requirements(bytes(ITEM_BYTES), ())),
         )
-        super().__init__(saver, {}, None, None)
+        super().__init__(saver, {}, None, None, None)
         self.other_has, self.calls = "old", 0
 
     @contextlib.asynccontextmanager

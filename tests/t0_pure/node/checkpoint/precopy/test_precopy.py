@@ -159,7 +159,7 @@ def test_a_round_ends_when_the_target_is_silent(monkeypatch, reads):
 @pytest.mark.parametrize(("left_s", "cancels"), [(3000, False), (100, True)])
 def test_only_the_last_checkpoint_cancels_the_rounds_even_if_a_save_waits_already(left_s, cancels):
     running = Mock(state="running", is_frozen=False, waits_for=None, exit=None, is_leaving=False, eviction="", added_s=0.0)
-    saver = Mock(jobs=Mock(live={"j.1": running}, usage=lambda _running: Mock(memory_bytes=1 << 30)), moments=Mock(take_gaps=list))
+    saver = Mock(jobs=Mock(live={"j.1": running}, bytes_to_save=lambda _running: 1 << 30), moments=Mock(take_gaps=list))
     keeping = PeriodicCheckpoints(saver, None, None)
     keeping._kept["j.1"] = _Kept(Schedule(0, time.monotonic() + left_s, 3600), is_saving=True)
     keeping.look()
