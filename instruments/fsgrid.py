@@ -29,6 +29,7 @@ import msgspec
 from xtreemos.fabric import rpc
 from xtreemos.foundation.linux.process_exit import is_ending, stat_fields
 from xtreemos.foundation.releases import Feature
+from xtreemos.xtreemfs.fuse.constants import MINOR_VARIABLE
 from xtreemos.xtreemfs.fuse.keeping import ENV, Keeper
 from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.protocol import calls, messages
@@ -49,6 +50,8 @@ class Process:
         self.words = words
         self.python = sys.executable
         """That of another checkout runs the process in another version."""
+        self.env: dict[str, str] = {}
+        """What it gets beside our environment."""
         self.log = log
         self._ready = ready
         self.keeper: Keeper | None = None
@@ -85,7 +88,7 @@ class Process:
             start_new_session=True,
             cwd="/",
             pass_fds=kept,
-            env={**os.environ, ENV: ",".join(map(str, kept))},
+            env={**os.environ, **self.env, ENV: ",".join(map(str, kept))},
         )
 
     def _wait_ready(self) -> None:
@@ -210,6 +213,7 @@ class FsGrid:
 
     `volume`: made at the first MRC and mounted; "": none is made, and the folder of all volumes is mounted, as on a node at /xos/VO.
     `passthrough`: on n1 files of that node of so many bytes are read by the kernel itself, as in release 0.3 (its MRC takes all mounts for its own node's); None: none are.
+    `fuse_minors`: node of a mount -> the older protocol that it speaks.
     """
 
     def __init__(
@@ -224,7 +228,9 @@ class FsGrid:
         verbose: bool = False,
         together: bool = False,
         passthrough: int | None = None,
+        fuse_minors: Mapping[str, int] | None = None,
     ) -> None:
+        self._fuse_minors = fuse_minors or {}
         self._own = folder is None
         self.folder = folder or Path(tempfile.mkdtemp(prefix="xos-fsgrid-", dir="/var/tmp"))
         self.volume = volume
@@ -275,7 +281,10 @@ class FsGrid:
         )
         words = ["xtreemos.xtreemfs.client", str(path), "--vo", VO, "--node", node, "--directory", str(self.directory),
                  "--volume", self.volume, "--root", "--allow-devices", "--control", str(control), *passthrough]  # fmt: skip
-        return MountProcess(node, path, words + ["--verbose"] * self._verbose, self.folder / f"{node}.log", control)
+        mounted = MountProcess(node, path, words + ["--verbose"] * self._verbose, self.folder / f"{node}.log", control)
+        if node in self._fuse_minors:
+            mounted.env[MINOR_VARIABLE] = str(self._fuse_minors[node])
+        return mounted
 
     def add_mount(self, *words: str) -> MountProcess:
         """Mount once more, as another node; `words` are further arguments."""

@@ -17,6 +17,7 @@ OWN = f"""{QUIET_PYTEST} -m "soak(case='<NAME>')" """.strip()  # only the tests 
 PYTEST = f"""{QUIET_PYTEST} -m "not soak or soak(case='<NAME>')" """.strip()  # these, and the ordinary tests of the same files
 T3, T5, OWN_T5 = f"{PYTEST} tests/t3_scenarios", f"{PYTEST} tests/t5_system", f"{OWN} tests/t5_system"
 DAY = "$(date +%y%j)"  # the first seed, so that each day tries new ones
+LINUX_6_1, LINUX_6_12 = "XOS_FUSE_MINOR=37", "XOS_FUSE_MINOR=41"
 FSGRID = f"{PYTHON} -m instruments.fsgrid"
 POSIX = f"{PYTHON} -m instruments.posix {{1}} <--strict|--sample 10>"
 FSX = f"{PYTHON} -m instruments.fsx"
@@ -152,11 +153,13 @@ CASES = (
     Case("transfers-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t2_conformance/remotefs -k fuzz", 10),
     Case("posix", f"{FSGRID} -- {POSIX}", 30),
     Case("posix-ahead", f"{FSGRID} --ahead -- {POSIX}", 30),
+    Case("posix-old-kernel", f"{LINUX_6_1} {FSGRID} --ahead -- {POSIX}", 30),
     Case("posix-replicas", f"{FSGRID} --copies 2 -- {POSIX}", 30),
     Case("posix-repairs", f"{FSGRID} --copies 2 --ahead --repairs -- {POSIX}", 30),
     Case("posix-encrypted", f"{FSGRID} --copies 2 --ahead --encrypt -- {POSIX}", 30),
     Case("fsx-striped", f"{FSGRID} --osds 3 --width 3 --object-kib 64 -- {FSX} {{1}} --ops <1000000|10000>", 180, 10),
     Case("fsx-ahead", f"{FSGRID} --mounts 3 --ahead -- {FSX_THREE}", 120, 10),
+    Case("fsx-old-kernel", f"{LINUX_6_1} {FSGRID} --mounts 3 --ahead -- {FSX_THREE} --without mapread --without mapwrite", 120, 10),
     Case("fsx-replicas", f"{FSGRID} --copies 2 --mounts 3 -- {FSX_THREE}", 120, 10),
     Case("fsx-repairs", f"{FSGRID} --copies 2 --ahead --repairs --mounts 3 -- {FSX_THREE}", 120, 10),
     Case("fsx-encrypted", f"{FSGRID} --copies 2 --ahead --encrypt --repairs --mounts 3 -- {FSX_THREE}", 120, 10),
@@ -169,6 +172,9 @@ CASES = (
     Case("fs-moments", f"XOS_MOMENT_SEEDS=<100|2> {T3}/test_moments.py", 120, 15),
     Case("fsjepsen", JEPSEN, 40, 15),
     Case("fsjepsen-ahead", f"{JEPSEN} --ahead", 40, 15),
+    Case("fsjepsen-old-kernel", f"{LINUX_6_1} {JEPSEN} --ahead", 40, 15),
+    Case("mounts-old-kernel", f"{LINUX_6_1} {T3}/test_fsgrid_mounts.py tests/t3_scenarios/test_fs_crossing.py", 30),
+    Case("takeover-old-kernel", f"{LINUX_6_12} {T3}/test_fs_takeover.py", 30),
     Case("fsjepsen-replicas", f"{JEPSEN} --copies 2 --ahead", 40, 15),
     Case("fsjepsen-encrypted", f"{JEPSEN} --copies 2 --ahead --encrypt", 40, 15),
     Case("fs-takeover", f"{PYTHON} -m instruments.fstakeover --seconds <600|30>", 30, 10),

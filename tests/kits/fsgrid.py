@@ -12,9 +12,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from instruments.fsgrid import Process, ask, wait_for
+from instruments.fsgrid import MountProcess, Process, ask, wait_for
 from instruments.fsjepsen.net import CutGrid
 from instruments.fsjepsen.power import PowerDisk
+from xtreemos.xtreemfs.fuse.constants import FLAG_MINOR, InitFlag
 from xtreemos.xtreemfs.protocol import calls, messages
 
 T = TypeVar("T")
@@ -24,6 +25,11 @@ def on_mounts(*, timeout_s: int) -> list[pytest.MarkDecorator]:
     """Return the `pytestmark` of a module whose tests use real mounts; each may take so long."""
     able = os.geteuid() == 0 and Path("/dev/fuse").exists()
     return [pytest.mark.root, pytest.mark.timeout(timeout_s), pytest.mark.skipif(not able, reason="needs root and /dev/fuse")]
+
+
+def maps_direct_files(mounted: MountProcess) -> bool:
+    """Whether a file whose reads bypass the kernel's pages can have a shared mapping. That needs Linux 6.6."""
+    return mounted.ask("fs.status")["fuse_minor"] >= FLAG_MINOR[InitFlag.DIRECT_IO_ALLOW_MMAP]
 
 
 def patiently(call: Callable[[], T]) -> T:

@@ -23,6 +23,7 @@ from instruments.fsjepsen.power import PowerDisk
 from instruments.fsjepsen.run import Plan, Run, run
 from kits.fsgrid import on_mounts, patiently
 from xtreemos.xtreemfs.client.cache.pages import SHOW_S
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import calls, messages
 
@@ -30,8 +31,9 @@ pytestmark = [*on_mounts(timeout_s=180), pytest.mark.integrity]
 
 
 @pytest.fixture(scope="module")
-def grid():
-    with CutGrid(osds=2, mounts=3, policy=VolumePolicy(width=2, object_bytes=1 << 18)) as made:
+def grid(request):
+    policy = VolumePolicy(width=2, object_bytes=1 << 18)
+    with CutGrid(osds=2, mounts=3, policy=policy, fuse_minors=getattr(request, "param", None)) as made:
         yield made
 
 
@@ -299,3 +301,10 @@ def test_a_read_that_waits_for_the_servers_ends_behind_what_others_have_synced(g
             grid.mrc.resume()
             assert not wait([read], timeout=3 * SHOW_S).done
         assert read.result() == b"first;second;"
+
+
+@pytest.mark.parametrize("grid", [dict.fromkeys(("c2", "c3"), MINOR_OF_LINUX_6_1)], ids=["old"], indirect=True)
+def test_names_are_linearizable_where_old_kernels_cache_them(grid, request):
+    """The runs are longer than the others, because the first seconds go by while contended names expire."""
+    plans = Plan("names", 4.0), Plan("replaced", 4.0, sync=False, pause_s=0.004)
+    assert all(judged(grid, request, plan, turn).done for turn, plan in enumerate(plans))

@@ -17,6 +17,7 @@ import pytest
 from instruments.fsgrid import FsGrid, Process, ask, wait_for
 from kits.fsgrid import on_mounts
 from xtreemos.fabric import rpc
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_12
 from xtreemos.xtreemfs.protocol import calls, messages
 
 pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
@@ -114,8 +115,8 @@ def held_threads(pid: int) -> int:
 
 
 @pytest.fixture(scope="module")
-def grid():
-    with FsGrid(osds=2, mounts=2, together=True, passthrough=PASSED_BYTES) as made:
+def grid(request):
+    with FsGrid(osds=2, mounts=2, together=True, passthrough=PASSED_BYTES, fuse_minors=getattr(request, "param", None)) as made:
         made.mounts[0].begin_keeping()
         yield made
 
@@ -266,6 +267,7 @@ os.write(f, b"short"); said(error_of(os.fsync, f)); said(os.fstat(f).st_size); s
     assert (job.there / "opened").read_bytes() == b"short"
 
 
+@pytest.mark.parametrize("grid", [None, {"n1": MINOR_OF_LINUX_6_12}], ids=["new", "old"], indirect=True)
 def test_what_the_kernel_had_cached_is_not_believed_any_more(grid, job):
     (job.there / "old").write_text("old " * 1000)
     (job.there / "closed").write_text("old " * 1000)

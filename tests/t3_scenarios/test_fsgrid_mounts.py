@@ -15,6 +15,7 @@ import struct
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,11 +23,13 @@ from types import SimpleNamespace
 import pytest
 
 from instruments.fsgrid import FsGrid, ask, carry_out, wait_for
-from kits.fsgrid import on_mounts, patiently
+from kits.fsgrid import maps_direct_files, on_mounts, patiently
 from kits.osd import places
 from xtreemos.errors import TryLater
+from xtreemos.foundation.linux.process_exit import waits_in_kernel
 from xtreemos.node.volumes.mounts import _refusal, users_of
 from xtreemos.xtreemfs.fuse import acl
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1
 from xtreemos.xtreemfs.model import Layout, Replica, VolumePolicy
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX
 from xtreemos.xtreemfs.osd.files import RealDisk
@@ -61,9 +64,14 @@ def background():
 
 
 @pytest.fixture(scope="module")
-def grid():
-    with FsGrid(osds=2, mounts=2, policy=VolumePolicy(width=2, object_bytes=1 << 20)) as made:
+def grid(request):
+    minors = getattr(request, "param", None)
+    with FsGrid(osds=2, mounts=2, policy=VolumePolicy(width=2, object_bytes=1 << 20), fuse_minors=minors) as made:
         yield made
+
+
+OLD_KERNELS = {"c1": MINOR_OF_LINUX_6_1, "c2": MINOR_OF_LINUX_6_1}
+both_protocols = pytest.mark.parametrize("grid", [None, OLD_KERNELS], ids=["new", "old"], indirect=True)
 
 
 @pytest.fixture
@@ -100,6 +108,7 @@ def test_open_files_see_each_other_byte_by_byte(two):
             assert os.pread(one.fileno(), 10, turn * 50) == bytes([100 + turn]) * 10
 
 
+@both_protocols
 def test_names_change_for_both_at_once(two):
     here, there = two
     assert not (there / "x").exists()
@@ -153,6 +162,7 @@ def getdents(fd: int) -> list[str]:
     return names
 
 
+@both_protocols
 def test_attributes_change_for_both_at_once(two):
     here, there = two
     (here / "f").write_text("f")
@@ -198,6 +208,7 @@ def is_blocked(popen: subprocess.Popen[str]) -> bool:
     return Path(f"/proc/{popen.pid}/syscall").read_text().strip() != "running"
 
 
+@both_protocols
 def test_a_folder_that_others_replace_is_seen_at_once_also_where_the_kernel_keeps_names_of_folders(two):
     here, there = two
     (there / "sub").mkdir()
@@ -313,6 +324,7 @@ def test_after_some_files_written_elsewhere_the_others_are_known_without_asking(
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@both_protocols
 def test_a_working_folder_keeps_its_name_whatever_others_change_around_it(grid, two, change, background):
     """What the kernel forgot it would have to ask our frozen mount process again, and until then nobody knows where they are."""
     here, there = two
@@ -338,6 +350,7 @@ def test_a_working_folder_keeps_its_name_whatever_others_change_around_it(grid, 
     assert walker.wait(30) == 0
 
 
+@both_protocols
 def test_a_working_folder_keeps_its_name_if_that_name_was_absent_a_moment_ago(two, background):
     here, there = two
     assert not (here / "sub").exists()
@@ -350,6 +363,7 @@ def test_a_working_folder_keeps_its_name_if_that_name_was_absent_a_moment_ago(tw
     assert where(sitter) == str(here / "sub")
 
 
+@both_protocols
 def test_a_name_that_was_absent_is_found_after_a_recall_of_its_whole_directory(two):
     here, there = two
     assert not (here / "f").exists()
@@ -358,6 +372,7 @@ def test_a_name_that_was_absent_is_found_after_a_recall_of_its_whole_directory(t
     assert (here / "f").exists()
 
 
+@both_protocols
 def test_who_works_below_a_folder_that_another_node_moves_is_told_where_that_is_now(two, background):
     here, there = two
     for folder in ("a/in", "b/in", "full/x"):
@@ -379,6 +394,13 @@ def test_who_works_below_a_folder_that_another_node_moves_is_told_where_that_is_
     wait_where("a/in", "b/in")
 
 
+def fallbacks(grid) -> list[int]:
+    """Return how often each mount could not drop names one by one."""
+    statuses = [mounted.ask("fs.status") for mounted in grid.mounts]
+    return [status["epochs"] + status["expiry_waits"] for status in statuses]
+
+
+@both_protocols
 def test_of_a_directory_in_which_two_change_names_at_once_the_kernel_keeps_none(grid, two, background):
     """Each holds its kernel's lock of the directory while it waits for the other to forget a name in it."""
     contend = """
@@ -389,11 +411,70 @@ while time.time() < end:
         os.unlink(a[0])
     except OSError: pass
 """
-    before = [mounted.ask("fs.status")["epochs"] for mounted in grid.mounts]
+    before = fallbacks(grid)
     writers = [background(contend, folder / "lock") for folder in two for _ in range(2)]
     assert [writer.wait(30) for writer in writers] == [0] * 4
-    epochs = [mounted.ask("fs.status")["epochs"] - was for mounted, was in zip(grid.mounts, before, strict=True)]
-    assert max(epochs) <= 1, epochs
+    counts = [now - was for now, was in zip(fallbacks(grid), before, strict=True)]
+    assert max(counts) <= 1, counts
+
+
+LOCK_HOLDER = """
+import ctypes
+pages = mmap.mmap(os.open(a[1], os.O_RDWR), 4096)
+folder = os.open(a[0], os.O_RDONLY)
+print("ready", flush=True)
+sys.stdin.readline()
+ctypes.CDLL(None).getdents64(folder, ctypes.byref(ctypes.c_char.from_buffer(pages)), 4096)
+"""
+
+
+@both_protocols
+def test_no_old_name_is_seen_while_the_lock_of_its_directory_is_in_the_way(grid, two, background):
+    """A program holds the lock for as long as we like: it lists the directory into a page that a frozen OSD has."""
+    here, there = two
+    (there / "d").mkdir()
+    (there / "d" / "old").touch()
+    with (there / "page").open("wb", 0) as page:
+        page.write(b"x" * (1 << 20))
+        os.fsync(page.fileno())
+    holder = background(LOCK_HOLDER, here / "d", here / "page")
+    assert holder.stdout.readline() == "ready\n"
+    with contextlib.ExitStack() as frozen:
+        for osd in grid.osds:
+            frozen.callback(osd.resume)
+            osd.pause()
+        holder.stdin.close()
+        wait_for(lambda: grid.mounts[0].ask("fs.status")["outstanding"] and waits_in_kernel(holder.pid), "the page fault")
+        assert (here / "d" / "old").exists()
+        (there / "d" / "old").rename(there / "d" / "new")
+        looker = background("print('now', flush=True)\nprint(os.path.exists(a[0]))", here / "d" / "old")
+        assert looker.stdout.readline() == "now\n"
+        wait_for(lambda: looker.poll() is not None or waits_in_kernel(looker.pid), "the look")
+    assert looker.stdout.readline() == "False\n"
+
+
+def requests_of(mounted, work) -> Counter[str]:
+    """Return what a mount is asked while `work` runs, by operation."""
+    before = Counter(mounted.ask("fs.status")["requests"])
+    work()
+    return Counter(mounted.ask("fs.status")["requests"]) - before
+
+
+def fewest_lookups(mounted, work) -> int:
+    """Names expire, so a busy machine can add look-ups to any one run."""
+    return min(requests_of(mounted, work)["LOOKUP"] for _ in range(5))
+
+
+@both_protocols
+def test_the_kernel_keeps_names_and_their_absence(grid, two):
+    deep = two[0] / "a" / "b" / "c"
+    deep.mkdir(parents=True)
+    (deep / "f").touch()
+
+    def look():
+        assert all((deep / "f").exists() and not (deep / "absent").exists() for _ in range(100))
+
+    assert fewest_lookups(grid.mounts[0], look) <= 6  # without names 1,000
 
 
 def test_who_looks_for_the_end_of_a_file_finds_it_where_another_node_has_just_put_it(grid, two):
@@ -993,6 +1074,7 @@ def test_a_server_that_is_away_costs_a_bounded_time_and_an_error_and_what_was_lo
             os.close(fd)
 
 
+@both_protocols
 def test_a_file_that_was_renamed_by_a_change_that_nobody_answered_is_not_written_by_its_old_name(grid, two, background):
     here, there = two
     (here / "new").write_bytes(b"whole")
@@ -1271,9 +1353,20 @@ def test_a_mount_forgets_files_that_only_the_kernel_remembers(grid):
     assert [(there / f"f{number}").read_bytes() for number in (0, 1, 999)] == [b"0", b"1", b"999"]
 
 
+def is_refused(grid, folder: Path, flags: int) -> bool:
+    """Tell whether the kernel is too old to map a file that is opened with these flags, and check that it says so."""
+    if flags == os.O_RDWR or maps_direct_files(grid.mounts[0]):
+        return False
+    (folder / "f").write_bytes(b"a")
+    assert "No such device" in program("mmap.mmap(os.open(a[0], int(a[1])), 0, prot=mmap.PROT_READ)", folder / "f", flags).stderr
+    return True
+
+
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_RDWR | os.O_APPEND, os.O_RDWR | os.O_DIRECT, os.O_RDONLY | os.O_DIRECT])
-def test_a_mapping_shows_what_others_write_however_its_file_was_opened(two, background, flags):
+def test_a_mapping_shows_what_others_write_however_its_file_was_opened(grid, two, background, flags):
     here, there = two
+    if is_refused(grid, here, flags):
+        return
     (there / "f").write_bytes(b"a" * 8192)
     mapped = background(
         "m = mmap.mmap(os.open(a[0], int(a[1])), 0, prot=mmap.PROT_READ)\nfor _line in sys.stdin: print(m[:3].decode(), flush=True)",
@@ -1296,8 +1389,10 @@ def test_a_mapping_shows_what_others_write_however_its_file_was_opened(two, back
 
 
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_RDWR | os.O_APPEND, os.O_RDWR | os.O_DIRECT])
-def test_what_a_mapping_was_given_is_there_for_who_looks_next_however_its_file_was_opened(two, background, flags):
+def test_what_a_mapping_was_given_is_there_for_who_looks_next_however_its_file_was_opened(grid, two, background, flags):
     here, there = two
+    if is_refused(grid, here, flags):
+        return
     (here / "f").write_bytes(b"a" * 8192)
     storing = background(
         "m = mmap.mmap(os.open(a[0], int(a[1])), 0)\nm[3327:3332] = b'hello'\nprint(flush=True)\nsys.stdin.readline()", here / "f", flags

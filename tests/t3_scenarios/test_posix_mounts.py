@@ -17,7 +17,8 @@ from instruments.fsx.client import LocalClient
 from instruments.fsx.model import KINDS, Draw, Model, Setting
 from instruments.posix import known, report, suite
 from instruments.posix.pool import Plan, run
-from kits.fsgrid import on_mounts
+from kits.fsgrid import maps_direct_files, on_mounts
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1
 from xtreemos.xtreemfs.model import VolumePolicy
 
 pytestmark = [*on_mounts(timeout_s=300), pytest.mark.integrity]
@@ -28,7 +29,9 @@ OPS = 400
 
 @pytest.fixture(scope="module", params=[False, True], ids=["plain", "ahead"])
 def grid(request):
-    with FsGrid(osds=2, mounts=2, policy=VolumePolicy(width=2, object_bytes=1 << 16, ahead=request.param)) as made:
+    """The first mount of the plain grid speaks the protocol of an old kernel."""
+    policy = VolumePolicy(width=2, object_bytes=1 << 16, ahead=request.param)
+    with FsGrid(osds=2, mounts=2, policy=policy, fuse_minors=None if request.param else {"c1": MINOR_OF_LINUX_6_1}) as made:
         yield made
 
 
@@ -68,6 +71,8 @@ def test_random_operations_through_two_mounts_differ_nowhere_from_a_model(grid):
     try:
         kinds = fsx_run.supported(clients)
         assert set(KINDS) - set(kinds) == {"collapse", "insert"}
+        if not all(map(maps_direct_files, grid.mounts)):  # both clients truncate, so the mounts bypass the kernel's pages
+            kinds = tuple(kind for kind in kinds if kind not in {"mapread", "mapwrite"})
         setting = Setting(5, clients=2, kinds=kinds)
         draw, model = Draw(setting), Model(setting)
         ended = fsx_run.exercise((draw.next(model.files) for _ in range(OPS)), clients, model, 200, lambda _number: None)

@@ -30,9 +30,10 @@ from xtreemos.foundation import portable
 from xtreemos.foundation.paths import SEATS
 from xtreemos.lab import groups, linux, store, terminal
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import DEFAULT_NAME, LAPTOP_ACCOUNT, VO, WITH_ACCOUNT, WrongState
+from xtreemos.lab.model import DEFAULT_NAME, LAPTOP_ACCOUNT, OLD_KERNEL, VO, WITH_ACCOUNT, WrongState
 from xtreemos.lab.view import search_path
 from xtreemos.names import check_user, unix_name
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1, MINOR_VARIABLE
 
 _CAP_SYS_ADMIN = 21
 _KEPT_ENV = ("TERM", "COLORTERM", "LANG", "TZ")
@@ -62,6 +63,8 @@ class _Door:
     pidfd: int
     groups: tuple[int, ...]
     passwords: Mapping[str, str] = field(repr=False)
+    root_env: Mapping[str, str]
+    """What the machine adds to root's environment, and so to that of its daemons."""
 
 
 def parse(arguments: Sequence[str]) -> Request | None:
@@ -132,7 +135,8 @@ def _open_door(request: Request) -> _Door:
     if request.user is not None and not (request.node in WITH_ACCOUNT and request.user == "root"):
         check_user(request.user)
     joined = tuple(groups.open_groups(lab.name, node.name))
-    return _Door(portable.pidfd_open(node.init.pid), joined, store.load_users(lab.name))
+    root_env = {MINOR_VARIABLE: str(MINOR_OF_LINUX_6_1)} if OLD_KERNEL in lab.unkind else {}
+    return _Door(portable.pidfd_open(node.init.pid), joined, store.load_users(lab.name), root_env)
 
 
 def _child(request: Request, door: _Door, pty: terminal.Pair | None, mask: terminal.Mask) -> NoReturn:
@@ -141,7 +145,7 @@ def _child(request: Request, door: _Door, pty: terminal.Pair | None, mask: termi
     try:
         for descriptor in door.groups:
             os.write(descriptor, b"0")
-        env = _root_env()
+        env = {**_root_env(), **door.root_env}
         account = _account(request)
         if pty is not None:
             terminal.take(pty, account)

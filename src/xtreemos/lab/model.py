@@ -21,6 +21,8 @@ SITES_MAX = 50
 CORES_IF_POSSIBLE = 3
 OTHER_SOFTWARE = "other-software"
 """n2 has the C library, Python and os-release of another release, and neither make nor gcc."""
+OLD_KERNEL = "old-kernel"
+"""The mounts speak the FUSE protocol of Linux 6.1."""
 UNKIND = (
     "stub-resolver",
     "software-disk",
@@ -31,6 +33,7 @@ UNKIND = (
     "second-interface",
     "small-mtu",
     "directory",
+    OLD_KERNEL,
 )
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
 FORGETFUL = "forgetful-disk"

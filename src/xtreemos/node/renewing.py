@@ -24,6 +24,8 @@ from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.volumes.notify import tell
+from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, Notify
+from xtreemos.xtreemfs.fuse.options import newest_minor
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +107,7 @@ def renew_files(paths: NodePaths, config: NodeConfig) -> None:
     folders = [paths.run / "fs" / vo for vo in config.vos]
     servers = [folder / f"{kind}.sock" for folder in folders for kind in ("mrc", "osd") if (folder / f"{kind}.sock").exists()]
     renew(paths, "mrc", "osd", "standby")
-    if version_of(os.uname().release) < HANDS_OVER:
+    if version_of(os.uname().release) < HANDS_OVER or newest_minor() < NOTIFY_MINOR[Notify.RESEND]:
         log.warning("the mount process stays: handing over the files that programs have open needs Linux 6.9; `xos down` and `xos up` replace it")
         return
     asyncio.run(_write_back(paths, servers, [folder / "mount.sock" for folder in folders]))

@@ -9,9 +9,11 @@ import sys
 
 import pytest
 
+from instruments.fsgrid import ask
 from kits.grid import LABS, ROOT, own_lab
 from kits.moves import run
 from xtreemos.lab import directory
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
@@ -169,6 +171,10 @@ def test_a_dead_file_server_below_the_software_keeps_no_job_from_starting(grid):
         finally:
             grid.out("umount -l /usr/local/dead", user=None)
             dead.stdin.close()
+
+
+def test_the_mount_speaks_the_protocol_of_an_old_kernel(grid):
+    assert ask(grid.file("n1", "/run/xtreemos/fs/demo/mount.sock"), "fs.status")["fuse_minor"] == MINOR_OF_LINUX_6_1
 
 
 def test_a_job_cannot_connect_to_the_owners_socket(grid):

@@ -62,6 +62,7 @@ INTERNAL = {
     "XOS_ENDED": "Set in the job that sends a notice: how the jobs that it waited for have ended, as JSON.",
     "XOS_FAR_END": "Set for the job that copies files: the modules that its client needs, and their digest.",
     "XOS_FILE_WORK": "Set for the jobs that transfer files: the volumes that they work in, by which the agent limits their nodes.",
+    "XOS_FUSE_MINOR": "For tests. The newest minor version of the FUSE protocol that new mounts speak: 37 imitates Linux 6.1, and 41 Linux 6.12.",
     "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
     "XOS_HOME_VOLUME": "Set in a personal grid for the jobs that transfer files: the volume for which the account's home stands.",
     "XOS_JOB_NUMBER": "Set by batch commands and the agent for the shell that starts a batch job: its short number. The program does not see it.",

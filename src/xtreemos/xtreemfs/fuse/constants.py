@@ -131,6 +131,21 @@ class InitFlag(IntFlag):
     REQUEST_TIMEOUT = 1 << 42
 
 
+FLAG_MINOR = {
+    InitFlag.HANDLE_KILLPRIV_V2: 33,
+    InitFlag.SETXATTR_EXT: 33,
+    InitFlag.CREATE_SUPP_GROUP: 38,
+    InitFlag.HAS_EXPIRE_ONLY: 38,
+    InitFlag.DIRECT_IO_ALLOW_MMAP: 39,
+    InitFlag.PASSTHROUGH: 40,
+    InitFlag.REQUEST_TIMEOUT: 43,
+}
+"""Since which minor the kernel offers a capability that we may ask for; the others are older than MINOR_MIN."""
+MINOR_VARIABLE = "XOS_FUSE_MINOR"  # for tests: speak no newer protocol than this
+MINOR_OF_LINUX_6_1 = 37
+MINOR_OF_LINUX_6_12 = 41
+
+
 # SETATTR `valid`
 FATTR_MODE, FATTR_UID, FATTR_GID, FATTR_SIZE = 1 << 0, 1 << 1, 1 << 2, 1 << 3
 FATTR_ATIME, FATTR_MTIME, FATTR_FH = 1 << 4, 1 << 5, 1 << 6

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Container
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES, InitFlag
+from xtreemos.xtreemfs.fuse.constants import FLAG_MINOR, MINOR_MAX, MINOR_VARIABLE, PAGE_BYTES, InitFlag
 from xtreemos.xtreemfs.fuse.slow import Verdict
+
+
+def newest_minor() -> int:
+    """Return the newest protocol that this process speaks. Tests lower it to imitate an older kernel."""
+    return min(MINOR_MAX, int(os.environ.get(MINOR_VARIABLE) or MINOR_MAX))
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +67,7 @@ class MountOptions:
     notify_threads: int = 4  # notifications of one inode keep their order, of different ones need not
     request_timeout_s: int = 0  # the kernel aborts the connection when a request takes longer; 0: never
     # capabilities
+    minor_max: int = field(default_factory=newest_minor)
     readdirplus: bool = True
     readdirplus_auto: bool = True
     posix_locks: bool = True
@@ -122,6 +129,6 @@ class MountOptions:
         }
         always = InitFlag.BIG_WRITES | InitFlag.MAX_PAGES | InitFlag.DONT_MASK | InitFlag.ABORT_ERROR | InitFlag.HAS_IOCTL_DIR
         for flag, wanted in choices.items():
-            if wanted:
+            if wanted and FLAG_MINOR.get(flag, 0) <= self.minor_max:
                 always |= flag
         return always

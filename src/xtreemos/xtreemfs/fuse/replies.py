@@ -270,7 +270,7 @@ def negotiate(init: m.Init, options: MountOptions) -> tuple[Negotiated | None, b
     flags = options.wanted_flags() & InitFlag(init.flags)
     if flags >> 32:
         flags |= InitFlag.INIT_EXT
-    minor = min(init.minor, MINOR_MAX)
+    minor = min(init.minor, options.minor_max)
     agreed = Negotiated(minor, flags, options.max_write_bytes, min(init.max_readahead, options.max_readahead_bytes))
     body = INIT.pack(
         MAJOR, minor, agreed.max_readahead, flags & 0xFFFFFFFF, options.max_background, options.congestion_threshold,
