@@ -477,6 +477,18 @@ def test_the_kernel_keeps_names_and_their_absence(grid, two):
     assert fewest_lookups(grid.mounts[0], look) <= 6  # without names 1,000
 
 
+@both_protocols
+def test_a_listing_makes_the_kernel_forget_nothing(grid, two):
+    names = [two[0] / f"{number}" for number in range(20)]
+    for name in names:
+        name.touch()
+
+    def look():
+        assert len(os.listdir(two[0])) == len([name.stat() for name in names])
+
+    assert fewest_lookups(grid.mounts[0], look) <= 1  # else one for each name
+
+
 def test_who_looks_for_the_end_of_a_file_finds_it_where_another_node_has_just_put_it(grid, two):
     """Also when the program is killed that has the kernel know it."""
     mounted = grid.mounts[1]

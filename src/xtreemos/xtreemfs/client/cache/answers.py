@@ -217,13 +217,13 @@ class Answers:
         return recalled and session.valid_ns() > 0
 
     @staticmethod
-    def attr_valid_ns(session: Session, inode: Inode, valid_ns: int | None = None) -> int:
-        """How long the kernel may rely on attributes from now: 0 if it would not be told to drop them. `valid_ns`: of the session, if it was asked already."""
+    def attr_valid_ns(session: Session, inode: Inode) -> int:
+        """How long the kernel may rely on attributes from now: 0 if it would not be told to drop them."""
         if not (session.is_fresh(inode) and session.holder.lasts(inode.ino)) or _is_hole(inode):
             return 0
         if not inode.kernel.length.relies:
             inode.kernel.length.rely()
-        return session.valid_ns() if valid_ns is None else valid_ns
+        return session.valid_ns()
 
     def attr_reply(self, session: Session, inode: Inode) -> m.AttrReply:
         """Return the answer to getattr and setattr."""

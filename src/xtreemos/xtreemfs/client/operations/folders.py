@@ -138,7 +138,7 @@ class Folders:
             if listing is None:
                 return self._read_dir_later(session, ino, q, handle, after, plus=plus)
             handle.turn_to(listing, 0, end=True)
-        return self._fill(session, ino, q, handle, after, plus=plus)
+        return self._fill(ino, q, handle, after, plus=plus)
 
     async def _read_dir_later(self, session: Session, ino: int, q: m.Read, handle: DirHandle, after: int, *, plus: bool) -> Listing:
         folder = self.client.inodes.get(ino)
@@ -149,7 +149,7 @@ class Folders:
             await self._fetch(session, ino, q, handle, after, attrs=plus)
         else:
             handle.turn_to(listing, 0, end=True)
-        return self._fill(session, ino, q, handle, after, plus=plus)
+        return self._fill(ino, q, handle, after, plus=plus)
 
     async def _list_page(self, session: Session, ino: int, q: m.Request, count: int) -> Sequence[p.ListedEntry]:
         handle = DirHandle()
@@ -210,36 +210,17 @@ class Folders:
                 await self.handles.fetch_names(session, folder.ino, q, cookie, AHEAD_COUNT, settle=True)
         return cookie is not None
 
-    def _fill(self, session: Session, folder: int, q: m.Read, handle: DirHandle, after: int, *, plus: bool) -> Listing:
-        client = self.client
+    def _fill(self, folder: int, q: m.Read, handle: DirHandle, after: int, *, plus: bool) -> Listing:
         assert handle.page is not None
         listing = Listing(q.size)
         for cookie, name, ino in ((1, b".", folder), (2, b"..", handle.page.parent or folder)):
             if q.offset < cookie and not _add(listing, name, ino, stat.S_IFDIR, cookie, plus=plus):
                 return listing
-        valid = session.valid_ns()
         for row in handle.page.after(after):
             if handle.last and row.cookie > handle.last:
                 break
-            cookie = row.cookie + COOKIE_SHIFT
-            inode = client.inodes.get(row.ino) if plus else None
-            if inode is None or not (session.is_fresh(inode) and session.is_known(inode.attr)):
-                if not _add(listing, row.name, row.ino, row.mode, cookie, plus=plus):
-                    break
-                continue
-            # Never with a validity of the name: the kernel takes a row's epoch when it comes to it, not when it asked, so a name that was
-            # recalled while the answer lay unread would come in as a new one (fs/fuse/readdir.c, fuse_direntplus_link).
-            entry = m.Entry(
-                client.node_of(row.ino),
-                client.answers.fuse_attr(session, inode),
-                0,
-                0,
-                client.answers.attr_valid_ns(session, inode, valid),
-            )
-            if not listing.add_plus(row.name, entry, row.ino, row.mode, cookie):
+            if not _add(listing, row.name, row.ino, row.mode, row.cookie + COOKIE_SHIFT, plus=plus):
                 break
-            inode.kernel.name((folder, row.name))
-            client.answers.looked_up(inode)
         return listing
 
     # ------------------------------------------------------------------------------------------------- folder of volumes
@@ -260,4 +241,9 @@ def _cached_listing(session: Session, folder: Inode | None) -> ListedNames | Non
 
 
 def _add(listing: Listing, name: bytes, ino: int, mode: int, cookie: int, *, plus: bool) -> bool:
+    """Add a row without an entry, so that the kernel leaves alone what it knows of the name. READDIRPLUS only tells us to fetch attributes.
+
+    An entry without a timeout would make the kernel forget the name. One with a timeout could not be taken back: the kernel takes a row's epoch and
+    timeout after it has copied the rows before it to the program, whose page faults can last for ever (fs/fuse/readdir.c, parse_dirplusfile).
+    """
     return listing.add_plus(name, NO_ENTRY, ino, mode, cookie) if plus else listing.add(name, ino, mode, cookie)
