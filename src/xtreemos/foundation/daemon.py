@@ -8,6 +8,7 @@ import gc
 import logging
 import resource
 import sys
+import time
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
@@ -25,6 +26,9 @@ YOUNG_MAX = 10_000  # objects that outlived the call that made them, before the 
 ROUNDS = 20  # looks at the young before one at the next older ones
 LARGE_BYTES: Final = 8 << 20
 SPARE_BYTES: Final = 32 << 20
+LOOK_S = 10.0  # between two looks at the processor time of a server
+IDLE_SHARE = 0.02  # of a processor; the timers of an unused server take less
+IDLE_LOOKS = 5
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _OPEN_MAX = 10240  # macOS reports no hard limit, but may refuse more than this
 
@@ -60,12 +64,38 @@ def run_daemon(main: Coroutine[Any, Any, T]) -> T:
     return _run_loop(main)
 
 
+async def trim_when_idle() -> None:
+    """Give freed memory back to the system after each idle minute, for ever. By itself glibc returns only the end of its heap."""
+    idle_looks, used_s = 0, time.process_time()
+    while True:
+        await asyncio.sleep(LOOK_S)
+        before_s, used_s = used_s, time.process_time()
+        idle_looks = idle_looks + 1 if used_s - before_s < IDLE_SHARE * LOOK_S else 0
+        if idle_looks >= IDLE_LOOKS:
+            idle_looks = 0
+            _trim()
+
+
+def _trim() -> None:
+    if platform.HAS_LINUX_CALLS and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+        libc.malloc_trim(0)
+
+
+async def _serve(main: Coroutine[Any, Any, None]) -> None:
+    trimming = asyncio.create_task(trim_when_idle())
+    try:
+        await main
+    finally:
+        trimming.cancel()
+        await asyncio.wait([trimming])
+
+
 def run_server(name: str, main: Coroutine[Any, Any, None], level: int = logging.INFO) -> int:
     """Run a server process to its end, its log on standard error under `name`; return its exit code. What it cannot do is one line."""
     logging.basicConfig(level=level, format=f"%(asctime)s {name} %(levelname)s %(message)s", stream=sys.stderr)
     take_descriptors()
     try:
-        run_daemon(main)
+        run_daemon(_serve(main))
     except XosError as error:
         sys.stderr.write(f"{error.line()}\n")
         return error.exit_code

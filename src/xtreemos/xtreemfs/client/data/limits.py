@@ -40,6 +40,7 @@ SINGLE_S = 0.05  # the same, unless files are closed in a stream: see `Pace`
 SOON_MAX = 64  # or when they are of so many files
 REFUSED_S = 60.0  # after bytes could not be written each close waits for the OSDs, so long
 AHEAD_BYTES_MAX = 64 << 20  # read ahead and not yet asked for, over all files
+AHEAD_IDLE_S = 40.0  # when no block has come or gone for so long, all go: before `daemon.trim_when_idle` returns their memory
 
 
 SHARERS: Final = 8  # so many clients may fill a disk at the same time, and none takes bytes that are refused later
@@ -230,6 +231,7 @@ class Limits:
         """With the loop time since when; the oldest first."""
         self._ahead: OrderedDict[tuple[Blocks, int], int] = OrderedDict()
         """With their bytes."""
+        self._are_blocks_used = False
         self._room = asyncio.Event()
         self._room.set()
         self._full_since_s = math.inf
@@ -319,13 +321,18 @@ class Limits:
                 wait.cancel()
 
     async def run(self) -> None:
-        """Send what has become old, for ever."""
+        """Send what has become old, and drop blocks that nobody uses; for ever."""
         loop = asyncio.get_running_loop()
+        used_s = loop.time()
         while True:
             await asyncio.sleep(AGE_S / 4)
             for data, since in list(self.dirty_files.items()):
                 if loop.time() - since >= AGE_S:
                     data.pump(full_only=False)
+            if self._are_blocks_used:
+                self._are_blocks_used, used_s = False, loop.time()
+            elif loop.time() - used_s >= AHEAD_IDLE_S:
+                self._keep_blocks(0)
 
     async def close(self) -> None:
         """End what is asked of OSDs beside."""
@@ -335,10 +342,15 @@ class Limits:
         """A block read ahead, or just written, is there; the oldest goes if there are too many."""
         self._ahead[data, block] = count_bytes
         self.ahead_bytes += count_bytes
-        while self.ahead_bytes > AHEAD_BYTES_MAX:
+        self._are_blocks_used = True
+        self._keep_blocks(AHEAD_BYTES_MAX)
+
+    def _keep_blocks(self, bytes_max: int) -> None:
+        while self._ahead and self.ahead_bytes > bytes_max:
             other, index = next(iter(self._ahead))
             other.forget_block(index)
 
     def gone(self, data: Blocks, block: int) -> None:
         """A block was used or is void."""
+        self._are_blocks_used = True
         self.ahead_bytes -= self._ahead.pop((data, block), 0)
