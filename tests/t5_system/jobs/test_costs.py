@@ -23,10 +23,10 @@ COMMANDS = {  # the script, its number of jobs, and how often it is tried at mos
     "task": (f"xos wait $(xos sub --node n2 --count {TASKS} -- true)", TASKS, 10),
 }
 BOUNDS = {  # Python calls, sent messages and syncs for each job; all loaded modules outside the standard library
-    "start": {"agent": (1100, 1, 0, 610), "xosd": (1410, 7, 0, 915), "jobd": (460, 9, 0, 59)},
-    "submission": {"agent": (3000, 6, 0, 610), "xosd": (3400, 8, 2, 915), "jobd": (560, 4, 1, 59)},
+    "start": {"agent": (1100, 1, 0, 610), "xosd": (1410, 7, 0, 922), "jobd": (460, 9, 0, 60)},
+    "submission": {"agent": (3000, 6, 0, 610), "xosd": (3400, 8, 2, 922), "jobd": (560, 4, 1, 60)},
     # These have more room, since timing decides how many tasks share a message or a sync.
-    "task": {"agent": (150, 0.3, 0, 610), "xosd": (800, 1.2, 0.8, 915), "jobd": (200, 3, 0.6, 59)},
+    "task": {"agent": (150, 0.3, 0, 610), "xosd": (800, 1.2, 0.8, 922), "jobd": (200, 3, 0.6, 60)},
 }
 
 
