@@ -71,15 +71,13 @@ NARROW_PARTS_MAX = 254
 WIDE_FACT = "wide_parallel"
 INFINITY = 2**63 - 1
 
-# The caller's choice of GPUs. It travels with a job, but only a node without a sandbox passes it on.
-ENV_CARDS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK")
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
 ENV_DROPPED = frozenset({
     "LD_PRELOAD", "LD_LIBRARY_PATH", "LD_AUDIT", "LD_DEBUG", "SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CONNECTION", "SSH_CLIENT", "SSH_TTY",
     "DBUS_SESSION_BUS_ADDRESS", "XDG_RUNTIME_DIR", "XDG_SESSION_ID", "XOS_AGENT_DIR", "XOS_GRID", "KRB5CCNAME", "GPG_AGENT_INFO",
     "NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_PID", "INVOCATION_ID", "MAIL", "TMUX", "TMUX_PANE", "TMUX_TMPDIR", "STY", "WINDOWID", "XAUTHORITY",
     "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS", "XOS_ENV_EXCLUDE", "XOS_LOST_AFTER",
-    *ENV_CARDS, "NVIDIA_VISIBLE_DEVICES", "XOS_GPUS",
+    *gpus.CHOOSING, "NVIDIA_VISIBLE_DEVICES", "XOS_GPUS",
 })  # fmt: skip
 # The far side's own, unless the user names one with --env: the identity belongs to the VO, not to the local account.
 ENV_OURS = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "PATH"})

@@ -30,6 +30,8 @@ from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
+_OF_BOOKING = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
+"""Without a sandbox, other values would lead a job to cards that it has not booked."""
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LITERAL = re.compile(r"""(?:"\$\(\[ -d )?((?:'[^']*'|"[^"$`\\]*"|[\w@%+=:,./-])*)(\S?)""")
 """The literal beginning of a word, also of a result of `inside`, and the word's next character."""
@@ -177,7 +179,8 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
     for name, value in wanted.env.items():
         if not _NAME.fullmatch(name):
             raise UsageError(f"{name!r} cannot be the name of a variable")
-        lines.append(f"export {name}={word(value)}\n")
+        if not (is_personal and wanted.gpus and name in _OF_BOOKING):
+            lines.append(f"export {name}={word(value)}\n")
     program = " ".join(map(word, wanted.argv))
     if wanted.text is not None or wanted.setup:
         lines.append(PERSONAL_FOLDER if is_personal else FOLDER)

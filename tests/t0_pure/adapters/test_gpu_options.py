@@ -80,6 +80,18 @@ def test_steps_that_ask_for_cards_get_different_ones_or_wait():
     del living[-1], living[2]
     assert start("-n1 --gres=gpu:2") == "waits"
     assert start("-n1 --gpus-per-task=1") == [(1, "0")]
+    living.clear()
+    assert start("-N2 -n2 --gres=gpu:2 --overlap") == [(0, "0,1"), (1, "0,1")]
+    assert start("-n1 -G1") == [(0, "0")], "a monitor that overlaps holds up no other step"
+
+
+def test_a_step_knows_whether_it_shares_a_card():
+    env = job_of("--gres=gpu:2 -N1 -n2")[0]
+    job = steps.Allocation.of(env)
+    step = steps.step_of(SRUN.parse(["-n1", "--gpus-per-task=1", "prog"]), job, env)
+    first = steps.place(step, job, [])
+    assert not steps.shares_cards(step, steps.place(step, job, first), first)
+    assert steps.shares_cards(step, first, first)
 
 
 def test_tasks_get_the_jobs_names_for_its_cards_and_keep_a_choice_of_the_user():

@@ -247,6 +247,8 @@ def test_folders_of_path_that_every_node_has_come_first_in_their_order():
     path = "/home/a.v/venv/bin:/usr/games:/xos/v/tools:.::/home/a.vx/bin:/home/a.v/bin:/xosbin"
     assert search_path(path, "a", "v") == f"/home/a.v/venv/bin:/xos/v/tools:/home/a.v/bin:{JOB_PATH}"
     assert search_path("", "a", "v") == JOB_PATH
+    installed = search_path("/usr/local/bin:/opt/x/bin:/usr/bin:/opt/y", "a", "v", (), ("/usr", "/opt"))
+    assert installed == f"/usr/local/bin:/opt/x/bin:{JOB_PATH}:/opt/y"
 
 
 def test_limits_that_are_not_the_default_go_along():

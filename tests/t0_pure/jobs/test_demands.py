@@ -12,6 +12,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import query
 from xtreemos.futures import Grid
 from xtreemos.jobs import Jobs, Wanted
+from xtreemos.jobs.client import submission_of
 
 
 class Asked(Exception):
@@ -96,3 +97,9 @@ def test_the_older_names_paths_and_a_single_id_are_accepted():
         Jobs().wait("jabc")
     with pytest.raises(saga.BadParameter, match="arguments is a list"):
         saga.job.Service().create_job(saga.job.Description(executable="ls", arguments="-l"))
+
+
+def test_a_job_of_a_personal_grid_keeps_to_the_callers_cards_or_to_its_booking():
+    caller = {"CUDA_VISIBLE_DEVICES": "3", "OTHER": "1"}
+    assert submission_of(Wanted(["true"], inherit=False), caller, is_personal=True)[3] == {"CUDA_VISIBLE_DEVICES": "3"}
+    assert b"CUDA_VISIBLE_DEVICES" not in submission_of(Wanted(["true"], gpus=1, env=caller), caller, is_personal=True)[2]

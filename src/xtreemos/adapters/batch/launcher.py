@@ -87,7 +87,9 @@ def claim(folder: Path, step: Step, job: Allocation, *, is_quiet: bool) -> tuple
     while True:
         with (folder / "step-count").open("a", encoding="ascii") as counter:
             fcntl.flock(counter, fcntl.LOCK_EX)
-            if (claims := steps.place(step, job, _claimed(folder, len(job.hosts)))) is not None:
+            if (claims := steps.place(step, job, others := _claimed(folder, len(job.hosts)))) is not None:
+                if steps.shares_cards(step, claims, others) and not is_quiet and "SLURM_STEP_ID" not in os.environ:
+                    print("srun: the step shares a GPU with another step; with --exact it would wait", file=sys.stderr, flush=True)
                 (folder / "steps" / str(os.getpid())).write_text(json.dumps(claims), encoding="ascii")
                 counter.write(".")
                 return os.fstat(counter.fileno()).st_size, claims

@@ -161,7 +161,7 @@ def _node_counts(chosen: Chosen, request: cards.Request, named: list[str], *, to
         raise UsageError(f"a job has at most {PARTS_MAX} nodes")
     if named and least > len(named):
         raise UsageError(f"--nodelist names {len(named)} of the job's {least} nodes", "name all of them, or use --constraint")
-    most = min(most, PARTS_MAX, len(named) or most, total or most, max(least, request.total or total))
+    most = min(most, PARTS_MAX, len(named) or most, total or most, max(least, request.total, total))
     if request.total and request.per_node:
         least = most = min(most, max(least, -(-request.total // request.per_node)))
     if total and per_node:

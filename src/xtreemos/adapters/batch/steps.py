@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -80,6 +80,8 @@ class Share:
     """Whether other steps avoid these cards. A step that asks for no number sees all cards, and claims none."""
     waits: bool
     """Whether the step waits until other steps leave enough cards free."""
+    overlaps: bool = False
+    """Whether its user lets it share cards with all other steps."""
 
 
 @dataclass(frozen=True)
@@ -152,7 +154,8 @@ def step_of(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> Step:
         stdout=chosen.get("--output"),
         stderr=chosen.get("--error"),
         append=(chosen.choice("--open-mode", ("", "truncate", "append")) or env.get("SLURM_OPEN_MODE", "")).startswith("a"),
-        gpus=gpus and replace(gpus, waits=gpus.is_claimed and may_wait and bool(exclusive or request.is_given)),
+        gpus=gpus
+        and replace(gpus, waits=gpus.is_claimed and may_wait and bool(exclusive or request.is_given), overlaps=bool(shares)),
         joins_torchrun=joins_torchrun,
     )
 
@@ -188,7 +191,9 @@ def _share(
         _apart(chosen, tasks, count) if are_apart and binding is None else _bound(chosen, binding or cards.Binding(), tasks, count)
         for tasks, count in zip(counts, held, strict=True)
     ]
-    return Share(held, positions, is_claimed=bool(request.is_given or per_task), waits=False)
+    return Share(
+        held, positions, is_claimed=bool(request.is_given or per_task or chosen.get("--gpu-bind", "none") != "none"), waits=False
+    )
 
 
 def _why_unbound(job: Allocation, env: Mapping[str, str]) -> str:
@@ -249,11 +254,21 @@ class Claim(NamedTuple):
     host: int
     cpus: int
     cards: Sequence[int] = ()
+    overlaps: bool = False
+
+
+def _users(claims: Iterable[Claim]) -> Counter[tuple[int, int]]:
+    return Counter((one.host, card) for one in claims for card in one.cards)
+
+
+def shares_cards(step: Step, claims: Sequence[Claim], others: Sequence[Claim]) -> bool:
+    """Tell whether a step gets a card of another step, although neither has asked for that."""
+    return not (step.gpus and step.gpus.overlaps) and bool(_users(claims) & _users(one for one in others if not one.overlaps))
 
 
 def place(step: Step, job: Allocation, others: Sequence[Claim]) -> list[Claim] | None:
     """Return the step's hosts in order, those with the most free cards and CPUs; None if it has to wait for the `others`."""
-    users = Counter((one.host, card) for one in others for card in one.cards)
+    users, holders = _users(others), _users(one for one in others if not one.overlaps)
     busy: Counter[int] = Counter()
     for one in others:
         busy[one.host] += one.cpus
@@ -263,16 +278,16 @@ def place(step: Step, job: Allocation, others: Sequence[Claim]) -> list[Claim] |
         return max(0, min(count * step.cpus_per_task, job.cpus[at]) - (job.cpus[at] - busy[at]))
 
     def least_used(at: int, count: int) -> list[int]:
-        return sorted(sorted(range(job.cards), key=lambda card: users[at, card])[:count])
+        return sorted(sorted(range(job.cards), key=lambda card: (holders[at, card], users[at, card]))[:count])
 
     def sharers(at: int, count: int) -> int:
-        return sum(users[at, card] for card in least_used(at, count))
+        return sum(holders[at, card] for card in least_used(at, count))
 
     hosts = sorted(sorted(step.candidates, key=lambda at: (sharers(at, wanted[0]), lack(at, step.counts[0])))[: len(step.counts)])
     if (step.waits and any(map(lack, hosts, step.counts))) or (step.gpus and step.gpus.waits and any(map(sharers, hosts, wanted))):
         return None
     return [
-        Claim(at, tasks * step.cpus_per_task, least_used(at, count))
+        Claim(at, tasks * step.cpus_per_task, least_used(at, count), bool(step.gpus and step.gpus.overlaps))
         for at, tasks, count in zip(hosts, step.counts, wanted, strict=True)
     ]
 

@@ -88,7 +88,7 @@ class MoveService(JobHook, Component):
         self._has_files = has_files
         self.saver = Checkpointer(jobs, cut_off, gpus, service_at)
         self.trust = Trust(jobs.paths, jobs.node, vos)
-        self.leaving = MigrationSource(self.saver, vos, check_manager, quiet, lambda running: self.checkpoints.save(running, running.job))
+        self.leaving = MigrationSource(self.saver, vos, check_manager, quiet, self._save_periodic)
         self._support = support.Support(self.saver, self.leaving.pool)
         self._chains = Chains(self.saver, self._support)
         self.checkpoints = Checkpoints(
@@ -140,6 +140,9 @@ class MoveService(JobHook, Component):
             await self._chains.look()
             await self._arriving.look()
             await asyncio.sleep(LOOK_S if self._jobs.live else IDLE_LOOK_S)
+
+    async def _save_periodic(self, running: RunningAttempt, drop: bool) -> None:  # see `source.Save`
+        await self.checkpoints.save(running, running.job, drop=drop)
 
     async def book_saved_card(self, start: Start) -> None:
         """Give a job that is restored a GPU of the kind on which it was saved. Raises CannotRestore, NodeFull."""

@@ -56,7 +56,8 @@ def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = (),
     """
     entries, own = folders.kept_entries(of_caller, bool), JOB_PATH.split(":")
     further = [one for one in entries if folders.is_in(one, installed) and one.rstrip("/") not in own]
-    early = set(further).intersection(entries[: entries.index("/usr/bin")] if "/usr/bin" in entries else entries)
+    before = entries[: entries.index("/usr/bin")] if "/usr/bin" in entries else entries
+    early = {one for one in before if one in further or one in own} if set(further).intersection(before) else set()
     kept = [one for one in entries if one in early or is_everywhere(one, user, vo) or folders.is_in(one, shown)]
     return folders.with_overrides(":".join([*kept, JOB_PATH, *(one for one in further if one not in kept)]))
 

@@ -6,7 +6,7 @@ import dataclasses
 import functools
 from collections.abc import Mapping
 
-from xtreemos.aem.jobspec import ENV_CARDS
+from xtreemos.foundation.gpus import CHOOSING
 from xtreemos.foundation.jobd.sandbox import SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
@@ -32,7 +32,7 @@ def without_booking(env: Mapping[str, str], *, is_lending: bool, is_pilot: bool)
     It gets the cards that its caller names. If that names none, it stays off a machine's cards once they can be booked.
     Only Slurm hands out a compute node's cards, so there the caller can hide cards, but cannot name any.
     """
-    of_caller = {name: env[name] for name in ENV_CARDS if name in env and not (is_pilot and env[name])}
+    of_caller = {name: env[name] for name in CHOOSING if name in env and not (is_pilot and env[name])}
     return ({VISIBLE: ""} if is_lending else {}) | of_caller
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
@@ -213,7 +214,9 @@ class CardStates(JobHook):
         """The driver may end a process whose state it copies, and the copy may exhaust the memory. The job has then not failed by itself."""
         if not self.is_suspended(running) or is_success(record) or record.get("reason") not in _REASONS_OF_CRASHES:
             return record
-        if running.why or running.eviction or running.is_being_killed:
+        number = record.get("signal") or max(0, (record.get("code") or 0) - 128)
+        is_sent = number and number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, running.requeue_signal)
+        if running.why or running.eviction or running.is_being_killed or is_sent:
             return record
         return with_lost_data(record, f"{self._reason(running)}: {record.get('reason') or 'the program has ended meanwhile'}")
 

@@ -60,8 +60,8 @@ PAUSED_STALL_S = 10.0
 CheckManager = Callable[[RunningAttempt], Awaitable[None]]
 """See `Launcher.check_manager`."""
 
-Save = Callable[[RunningAttempt], Awaitable[object]]
-"""Makes the next periodic checkpoint of a job."""
+Save = Callable[[RunningAttempt, bool], Awaitable[object]]
+"""Makes the next periodic checkpoint of a job, and drops its connections if the second argument says so."""
 
 
 class Quiet(Protocol):
@@ -203,9 +203,18 @@ class MigrationSource:
 
     async def _save_first(self, running: RunningAttempt, spec: JobSpec, node: str | None) -> None:
         """The target restores a GPU's state only after the original has ended. If that fails, the job continues from this checkpoint."""
+        await self._check_may_leave(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
             await (pool.verify(node, spec.where) if node else self._choose(pool, running, spec))
-        await self._save(running)
+        await self._save(running, spec.drop_connections)
+
+    async def _check_may_leave(self, running: RunningAttempt) -> None:
+        if running.detached:
+            await self._check_followed(running)  # a wait during the turn would delay the job's checkpoints and connections
+        if running.exit is not None:
+            raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
+        if running.eviction:  # on another node, the exit of a warned program would count as its result
+            raise NotMoved(f"node {self._node} is ending job {running.job}")
 
     async def _captured(self, running: RunningAttempt, tell: Tell | None) -> Software:
         """Wait for a capture outside the job's turn, so that the job is saved and reached meanwhile."""
@@ -225,12 +234,7 @@ class MigrationSource:
         tell: Tell | None,
     ) -> dict[str, Any]:
         """`software`: what the nodes are told in place of what `describe` says. `captures`: see `MigrationTarget.take`."""
-        if running.detached:
-            await self._check_followed(running)  # a wait during the turn would delay the job's checkpoints and connections
-        if running.exit is not None:
-            raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
-        if running.eviction:  # on another node, the exit of a warned program would count as its result
-            raise NotMoved(f"node {self._node} is ending job {running.job}")
+        await self._check_may_leave(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):

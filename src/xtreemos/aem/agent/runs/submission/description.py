@@ -10,7 +10,7 @@ import time
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.definition.compiler import compiled
 from xtreemos.aem.definition.model import JobDefinition
-from xtreemos.aem.jobspec import ENV_CARDS, JobSpec, Pipes, Winsize, carried_env, carried_limits
+from xtreemos.aem.jobspec import JobSpec, Pipes, Winsize, carried_env, carried_limits
 from xtreemos.aem.options import duration_s
 from xtreemos.aem.secret_variables import excluded
 from xtreemos.errors import UsageError
@@ -91,10 +91,9 @@ def environment(wanted: list[str], local: dict[str, str]) -> tuple[dict[str, str
         env["PATH"] = local["PATH"]  # the node picks from it what it has, too
     if "LD_LIBRARY_PATH" in local and "LD_LIBRARY_PATH" not in withheld:
         env["LD_LIBRARY_PATH"] = local["LD_LIBRARY_PATH"]  # the node picks from it as from PATH
-    cards = {name: local[name] for name in ENV_CARDS if name in local and name not in withheld}
-    env |= (
-        dict.fromkeys(cards, "") if local.get(gpus.VARIABLE) else cards
-    )  # a child does not get the cards that its parent has booked
+    cards = {name: local[name] for name in gpus.CHOOSING if name in local and name not in withheld}
+    # A child does not get the cards that its parent has booked.
+    env |= dict.fromkeys(cards, "") if local.get(gpus.VARIABLE) else cards
     named: dict[str, str] = {}
     for row in wanted:
         name, equals, value = row.partition("=")
