@@ -304,7 +304,6 @@ def test_a_read_that_waits_for_the_servers_ends_behind_what_others_have_synced(g
 
 
 @pytest.mark.parametrize("grid", [dict.fromkeys(("c2", "c3"), MINOR_OF_LINUX_6_1)], ids=["old"], indirect=True)
-def test_names_are_linearizable_where_old_kernels_cache_them(grid, request):
-    """The runs are longer than the others, because the first seconds go by while contended names expire."""
-    plans = Plan("names", 4.0), Plan("replaced", 4.0, sync=False, pause_s=0.004)
+def test_names_are_linearizable_between_old_and_new_kernels(grid, request):
+    plans = Plan("names", 1.5), Plan("replaced", 1.5, sync=False, pause_s=0.004)
     assert all(judged(grid, request, plan, turn).done for turn, plan in enumerate(plans))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import math
 import os
 
 import msgspec
@@ -332,6 +331,7 @@ def test_nothing_is_lost_where_the_clock_of_an_object_server_is_set_forward(tmp_
 
 def test_a_file_and_a_folder_that_change_places_are_known_by_their_new_names_also_if_the_kernel_may_not_keep_these(tmp_path):
     async def work(ops, root):
+        ops.client.has_epochs = True
         at = 1, root, PEOPLE["alice"], PEOPLE["alice"], 0
         folder = (await answer(ops.mkdir(m.MkDir(*at, 0o755, 0, b"d")))).nodeid
         file = (await answer(ops.create(m.Create(*at, os.O_RDWR, 0o600, 0, 0, b"f")))).entry.nodeid
@@ -343,7 +343,7 @@ def test_a_file_and_a_folder_that_change_places_are_known_by_their_new_names_als
         assert (known.is_folder(root, b"d"), known.is_folder(root, b"f")) == (False, True)
         assert (inodes.get(folder).kernel.known_as, inodes.get(file).kernel.known_as) == ((root, b"f"), (root, b"d"))
         inodes.get(file).kernel.known_as = None
-        inodes.get(root).kernel.contend(math.inf)
+        ops.client.has_epochs = False
         await answer(ops.lookup(m.Lookup(*at, b"d")))
         assert inodes.get(file).kernel.known_as == (root, b"d")
 

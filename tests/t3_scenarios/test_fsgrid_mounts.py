@@ -29,7 +29,7 @@ from xtreemos.errors import TryLater
 from xtreemos.foundation.linux.process_exit import waits_in_kernel
 from xtreemos.node.volumes.mounts import _refusal, users_of
 from xtreemos.xtreemfs.fuse import acl
-from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1
+from xtreemos.xtreemfs.fuse.constants import MINOR_OF_LINUX_6_1, NOTIFY_MINOR, Notify
 from xtreemos.xtreemfs.model import Layout, Replica, VolumePolicy
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX
 from xtreemos.xtreemfs.osd.files import RealDisk
@@ -394,12 +394,6 @@ def test_who_works_below_a_folder_that_another_node_moves_is_told_where_that_is_
     wait_where("a/in", "b/in")
 
 
-def fallbacks(grid) -> list[int]:
-    """Return how often each mount could not drop names one by one."""
-    statuses = [mounted.ask("fs.status") for mounted in grid.mounts]
-    return [status["epochs"] + status["expiry_waits"] for status in statuses]
-
-
 @both_protocols
 def test_of_a_directory_in_which_two_change_names_at_once_the_kernel_keeps_none(grid, two, background):
     """Each holds its kernel's lock of the directory while it waits for the other to forget a name in it."""
@@ -411,11 +405,11 @@ while time.time() < end:
         os.unlink(a[0])
     except OSError: pass
 """
-    before = fallbacks(grid)
+    before = [mounted.ask("fs.status")["epochs"] for mounted in grid.mounts]
     writers = [background(contend, folder / "lock") for folder in two for _ in range(2)]
     assert [writer.wait(30) for writer in writers] == [0] * 4
-    counts = [now - was for now, was in zip(fallbacks(grid), before, strict=True)]
-    assert max(counts) <= 1, counts
+    epochs = [mounted.ask("fs.status")["epochs"] - was for mounted, was in zip(grid.mounts, before, strict=True)]
+    assert max(epochs) <= 1, epochs
 
 
 LOCK_HOLDER = """
@@ -465,8 +459,12 @@ def fewest_lookups(mounted, work) -> int:
     return min(requests_of(mounted, work)["LOOKUP"] for _ in range(5))
 
 
+def has_epochs(mounted) -> bool:
+    return mounted.ask("fs.status")["fuse_minor"] >= NOTIFY_MINOR[Notify.INC_EPOCH]
+
+
 @both_protocols
-def test_the_kernel_keeps_names_and_their_absence(grid, two):
+def test_only_a_kernel_with_epochs_keeps_names_and_their_absence(grid, two):
     deep = two[0] / "a" / "b" / "c"
     deep.mkdir(parents=True)
     (deep / "f").touch()
@@ -474,7 +472,8 @@ def test_the_kernel_keeps_names_and_their_absence(grid, two):
     def look():
         assert all((deep / "f").exists() and not (deep / "absent").exists() for _ in range(100))
 
-    assert fewest_lookups(grid.mounts[0], look) <= 6  # without names 1,000
+    lookups = fewest_lookups(grid.mounts[0], look)
+    assert lookups <= 6 if has_epochs(grid.mounts[0]) else lookups >= 1000
 
 
 @both_protocols
@@ -486,7 +485,9 @@ def test_a_listing_makes_the_kernel_forget_nothing(grid, two):
     def look():
         assert len(os.listdir(two[0])) == len([name.stat() for name in names])
 
-    assert fewest_lookups(grid.mounts[0], look) <= 1  # else one for each name
+    # Without epochs each component of each path is looked up, and no more.
+    components = 0 if has_epochs(grid.mounts[0]) else 2 * len(names)
+    assert fewest_lookups(grid.mounts[0], look) <= components + 1
 
 
 def test_who_looks_for_the_end_of_a_file_finds_it_where_another_node_has_just_put_it(grid, two):

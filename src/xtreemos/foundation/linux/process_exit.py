@@ -46,29 +46,19 @@ def has_run(tid: int, since_ns: int) -> bool:
 
 def waits_in_kernel(tid: int) -> bool:
     """Whether a thread waits for something that is not to be interrupted, such as a page of a file."""
-    return thread_state(tid) == "D"
+    return _state(tid) == "D"
 
 
 def _is_ready(tid: int) -> bool:
     """Whether a thread has a processor, or only waits for one."""
-    return thread_state(tid) == "R"
+    return _state(tid) == "R"
 
 
-def thread_state(tid: int) -> str:
-    """Return the letter of a thread's state, as `ps` shows it; empty if the thread is gone."""
+def _state(tid: int) -> str:
     try:
         return stat_fields(tid)[0]
     except (FileNotFoundError, ProcessLookupError):
         return ""
-
-
-def all_threads() -> Iterator[int]:
-    """Yield the threads that this process can see."""
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        try:
-            yield from map(int, os.listdir(f"/proc/{pid}/task"))
-        except (FileNotFoundError, ProcessLookupError):
-            continue
 
 
 def start_ticks(pid: int) -> int | None:

@@ -91,7 +91,6 @@ class Control:
             "notifications": kernel.notifications,
             "fuse_minor": self._mounted.session.negotiated.minor,
             "epochs": client.kernel_names.epochs,
-            "expiry_waits": client.kernel_names.waits,
             "looks": client.probe.looks,
             "inodes": len(client.inodes),
             "open_files": len(self._operations.handles.files),

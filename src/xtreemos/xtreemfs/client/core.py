@@ -16,7 +16,6 @@ from zlib import crc32
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.xtreemfs.client.cache.expiry import NameExpiry
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX, Inode, Inodes
 from xtreemos.xtreemfs.client.callers import Caller
 from xtreemos.xtreemfs.client.data.file import FileData
@@ -91,8 +90,8 @@ class Core:
         self.sessions: dict[str, Session] = {}  # by the MRC's node
         self.kernel: Kernel | None = None
         """Its connection, once the mount is there."""
-        self.expiry: NameExpiry | None = None
-        """Set if it cannot forget all names at once."""
+        self.has_epochs = False
+        """It can forget all names at once."""
         self.can_prune = False
         """It can be asked to forget inodes that no program uses."""
         self.osds = Osds(directory, dialer, lambda: self.kernel.slots if self.kernel is not None else None)
@@ -231,9 +230,7 @@ class Core:
         """The mount is there; None: it has ended."""
         self.kernel = kernel
         if kernel is not None:
-            if kernel.negotiated.minor < NOTIFY_MINOR[Notify.INC_EPOCH]:
-                self.expiry = NameExpiry(kernel.unanswered, self.start)
-                kernel.filter_entries(self.expiry.limit)
+            self.has_epochs = kernel.negotiated.minor >= NOTIFY_MINOR[Notify.INC_EPOCH]
             self.can_prune = kernel.negotiated.minor >= NOTIFY_MINOR[Notify.PRUNE]
 
     def admit(self) -> None:

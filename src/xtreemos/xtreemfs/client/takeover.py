@@ -2,7 +2,7 @@
 
 A kept mount (`fuse.keeping`) leaves three things: a descriptor of the connection, what was agreed on it (`Will`), and the ledger. Node ids
 are inode numbers, so the kernel's are good. Whatever else it believes on the dead process's word is taken back before the MRCs hear of us, for only
-then others get what that process held: names and attributes before anything is answered (short-lived names expire), pages while requests that keep some locked are
+then others get what that process held: names and attributes before anything is answered, pages while requests that keep some locked are
 already waiting (see `session.recall`). Requests that were not answered come again from the kernel. Programs are told what was lost with the process:
 unwritten bytes at fsync and close, locks that others got meanwhile, changes of names and appends of which nobody knows whether they were done.
 
@@ -30,7 +30,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation import portable
-from xtreemos.foundation.linux.process_exit import all_threads, is_ending
+from xtreemos.foundation.linux.process_exit import is_ending
 from xtreemos.xtreemfs.client.data.passthrough import Lent
 from xtreemos.xtreemfs.client.job_writes import JobWrites
 from xtreemos.xtreemfs.client.ledger import LEDGER_BYTES, Ledger
@@ -227,10 +227,8 @@ async def take_over(left: Left, client: Client, operations: Operations, options:
     kernel = mounted.session
     restore(client, operations)
     known = [ROOT_ID, *(client.node_of(ino) for ino in client.ledger.inodes())]
-    if client.expiry is None:
+    if client.has_epochs:
         await kernel.increase_epoch()
-    else:
-        client.expiry.inherit(all_threads())
     await kernel.invalidate_inodes(known, pages=False)
     await kernel.resend()  # before anything is read: what we have read ourselves would come twice
     kernel.start()
@@ -312,7 +310,7 @@ def _unknown_file(ino: int) -> Attr:
 
 
 async def _purge(client: Client, kernel: Kernel, known: list[int]) -> None:
-    """Make the kernel drop all pages, and wait for its short-lived names; then let sessions be opened. Of files that nobody has open no page is locked.
+    """Make the kernel drop all pages, then let sessions be opened. Of files that nobody has open no page is locked.
 
     After `PURGE_S` sessions are opened all the same. The old pages stay fenced until the kernel has dropped them.
     """
@@ -330,8 +328,6 @@ async def _purge(client: Client, kernel: Kernel, known: list[int]) -> None:
             inode.kernel.end_inheritance()
             if not client.is_admitted:
                 inode.kernel.has_no_pages()  # else it would not be shown where a file ends that has grown since (`Inode.is_longer`)
-        if client.expiry is not None:
-            await client.kernel_names.wait_expired()
     finally:
         timer.cancel()
         client.admit()

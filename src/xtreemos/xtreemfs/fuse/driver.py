@@ -346,18 +346,6 @@ class Session(Notifications):
         if not self._ready.done():
             self._ready.set_result(None)
 
-    def filter_entries(self, change: Callable[[m.Entry, m.Request], m.Entry]) -> None:
-        """Pass each answer that is or has an `Entry` through `change`, in the step in which it is sent. Rows of listings are left out."""
-
-        def entry(answer: m.Entry, request: m.Request) -> bytes:
-            return replies.encode_entry(change(answer, request))
-
-        def created(answer: m.Created, request: m.Request) -> bytes:
-            return replies.encode_created(m.Created(change(answer.entry, request), answer.opened))
-
-        filtered: dict[replies.Encoder, replies.Encoder] = {replies.encode_entry: entry, replies.encode_created: created}
-        self._routes = {op: (handler, filtered.get(encode, encode)) for op, (handler, encode) in self._routes.items()}
-
     def interrupt(self, unique: int) -> bool:
         """Cancel the handler of request `unique`, or see later whether to (`MountOptions.gives_up`); tell whether it was there.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -80,10 +79,11 @@ class NameNotes:
             if notes is self._young:
                 self._count -= len(names) - len(kept)
 
-    def of(self, folder: int, names: Sequence[bytes] = (), since_s: float = -math.inf) -> list[bytes]:
-        """Return which of these names (of all in the directory, if none are given) the kernel may remember, and were noted since then."""
-        names = names or sorted(self._young.get(folder, {}).keys() | self._old.get(folder, {}).keys())
-        return [name for name in names if (note := self._find(folder, name)) is not None and note.noted_s >= since_s]
+    def of(self, folder: int, names: Sequence[bytes] = ()) -> list[bytes]:
+        """Return which of these names (of all in the directory, if none are given) the kernel may remember."""
+        if names:
+            return [name for name in names if self.has(folder, name)]
+        return sorted(self._young.get(folder, {}).keys() | self._old.get(folder, {}).keys())
 
 
 class KernelNames:
@@ -94,17 +94,13 @@ class KernelNames:
         self.notes = NameNotes()
         self.epochs = 0
         """How often the kernel had to forget all names at once."""
-        self.waits = 0
-        """How often a kernel that cannot do so was waited for."""
 
     def valid_ns(self, session: Session, folder: Inode, name: bytes, inode: Inode | None = None) -> int:
         """Return how long the kernel may keep a name of a directory that is held, and note that; 0: it may not. `inode`: what has that name."""
         now, names, kernel = now_s(), self.notes, folder.kernel
         is_folder = inode is not None and inode.attr.is_dir
-        is_short = self._core.expiry is not None
-        is_waited_for = is_folder or (is_short and inode is None)  # by the next recall of the whole directory
-        until_s = max(kernel.contended_until_s, kernel.recalled_until_s * is_waited_for)
-        if now < until_s or not names.has_room(now) or (is_short and inode is not None and _may_stall(inode)):
+        until_s = max(kernel.contended_until_s, kernel.recalled_until_s * is_folder)
+        if not self._core.has_epochs or now < until_s or not names.has_room(now):
             return 0
         # A folder can take an absent name without a new note: `.snapshots`, or one whose name the kernel may not keep.
         names.note(now, folder.ino, name, is_folder=is_folder or inode is None)
@@ -118,23 +114,14 @@ class KernelNames:
         If all, folders keep theirs, and it asks at their next use whether they are still there: programs work in them, and things are mounted there.
 
         If the directory's lock is in the way, all names of the mount go, which takes no lock; but then a folder in which programs work is for a
-        moment without its name: getcwd fails until the name is looked up again, and what is mounted there is not any more. A kernel that cannot do that
-        has short-lived names, and these are waited for. So that neither is done again and again for a directory in which several nodes change names,
-        the kernel keeps none of its names until they leave off.
+        moment without its name: getcwd fails until the name is looked up again, and what is mounted there is not any more. So that this is not
+        done again and again for a directory in which several nodes change names, the kernel keeps none of its names until they leave off.
         """
-        if not await self.drop_or_leave(kernel, inode, names):
-            await self.wait_expired()
-
-    async def drop_or_leave(self, kernel: Kernel, inode: Inode, names: tuple[bytes, ...]) -> bool:
-        """As `drop`. False: some names are left to expire, and the caller has to `wait_expired`, once for all directories."""
         now, known = now_s(), self.notes
         if now < inode.kernel.contended_until_s:
             inode.kernel.contend(now + CONTENDED_S)
         if not names:
             inode.kernel.note_names_recalled(now + CONTENDED_S)
-        if self._core.expiry is not None:
-            return await self._drop_short_lived(kernel, inode, names, self._core.expiry.expired_s)
-        if not names:
             await asyncio.sleep(inode.kernel.reassured_s + TAKEN_OVER_S - now)
             now = now_s()
         remembered = known.of(inode.ino, names)
@@ -143,24 +130,6 @@ class KernelNames:
             known.forget(inode.ino, now)
         elif not names:
             known.forget(inode.ino, now)
-        return True
-
-    async def _drop_short_lived(self, kernel: Kernel, inode: Inode, names: tuple[bytes, ...], expired_s: float) -> bool:
-        """Drop the names that have not expired yet. False: some are left to expire.
-
-        The names that folders keep are always left: some of these kernels can only drop a name, and an answer that is taken late would renew it.
-        """
-        remembered = self.notes.of(inode.ino, names, expired_s)
-        doomed = [name for name in remembered if names or not self.notes.is_folder(inode.ino, name)]
-        if len(doomed) > NAMES_MAX:
-            return False
-        return await self._drop_each(kernel, inode, doomed, keep_folders=False) and len(doomed) == len(remembered)
-
-    async def wait_expired(self) -> None:
-        """Wait until the short-lived names that the kernel has now have expired. That takes a second or two."""
-        assert self._core.expiry is not None
-        self.waits += 1
-        await self._core.expiry.wait_expired(now_s())
 
     async def _drop_each(self, kernel: Kernel, inode: Inode, names: list[bytes], *, keep_folders: bool) -> bool:
         """Drop name by name. False: the directory's lock is in the way, which a request of our own may hold that waits for others, and they for us."""
@@ -242,11 +211,6 @@ class Answers:
         """The kernel hears of an inode by a name: it has it until it says otherwise, and if it is new there, with the size that it hears."""
         inode.kernel.look_up(inode.size)
         self._ledger.know(inode.ino)
-
-
-def _may_stall(inode: Inode) -> bool:
-    """Whether a look-up may wait for a locked page after our answer: the kernel cuts its pages when it hears of another size."""
-    return bool(inode.kernel.pages and inode.opened.handles) and not inode.kernel.length.is_known(inode.size)
 
 
 def _blocks(inode: Inode) -> int:

@@ -231,11 +231,11 @@ class Recall:
             return record is not None and record.mrc == session.mrc
 
         kernel = self._core.kernel
-        if early and self._core.expiry is None and kernel is not None:
+        if early and self._core.has_epochs and kernel is not None:
             with contextlib.suppress(SessionEnded):
                 await self._names.forget_all(kernel)
         # In good time the names have ended with the session by themselves: the kernel looks them up again without dropping them first.
-        await self.empty_kernel(is_its, names=early and self._core.expiry is not None)
+        await self.empty_kernel(is_its, names=False)
 
     async def empty_kernel(self, wanted: Callable[[Inode], bool], *, names: bool = True) -> None:
         """Make the kernel forget attributes and pages of the inodes that are wanted, and (`names`) all names in them: it asks again."""
@@ -243,17 +243,14 @@ class Recall:
         kernel = core.kernel
         if kernel is None:
             return
-        are_gone = True
         try:
             for inode in filter(wanted, list(core.inodes)):
                 if names:
-                    are_gone &= await self._names.drop_or_leave(kernel, inode, ())
+                    await self._names.drop(kernel, inode, ())
                 if inode.kernel.lookups:
                     await self._pages.drop_attributes(inode)
                 if inode.kernel.pages:
                     await self._pages.drop(inode, [WHOLE])
-            if not are_gone:
-                await self._names.wait_expired()
         except SessionEnded:
             return
         except NotifyFailed as failed:

@@ -26,7 +26,7 @@ def recall_of(kernel, *inodes, pages=None, session=None):
     """The recalls of a mount that knows these inodes."""
     grants = SimpleNamespace(outdate=lambda _inode: None)
     core = SimpleNamespace(
-        inodes={inode.ino: inode for inode in inodes}, kernel=kernel, node_of=int, expiry=None, grants=grants, session_of=lambda _ino: session
+        inodes={inode.ino: inode for inode in inodes}, kernel=kernel, node_of=int, has_epochs=True, grants=grants, session_of=lambda _ino: session
     )
     return Recall(core, KernelNames(core), pages or Pages(core))
 
