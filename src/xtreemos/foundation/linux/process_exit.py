@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 _KILLED = 1 << 8  # SIGKILL in a mask of signals
 _BRIEF_NS = 100_000  # a thread that was given a processor for less may still be at what it did before, in the kernel
-_PF_EXITING = 4  # in a process's flags (include/linux/sched.h)
+_STOPPED = 1 << 18  # SIGSTOP, which only the kernel's own threads can ignore
 
 
 def is_ending(pid: int) -> bool:
@@ -16,15 +16,24 @@ def is_ending(pid: int) -> bool:
     Such a thread may wait for what only the process's successor can bring about (see `xtreemfs.client.takeover`).
     """
     try:
-        with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
-            facts = dict(line.split(":", 1) for line in file)
+        facts = status_fields(pid)
     except (FileNotFoundError, ProcessLookupError):
         return True
     return facts["State"].split()[0] in {"Z", "X"} or bool(int(facts["SigPnd"], 16) & _KILLED)
 
 
+def status_fields(tid: int) -> dict[str, str]:
+    """Return the lines of a thread's `status` by their names. ProcessLookupError, FileNotFoundError: it is gone."""
+    with open(f"/proc/{tid}/status", encoding="utf-8", errors="replace", newline="\n") as file:
+        return dict(line.split(":", 1) for line in file)
+
+
 def stat_fields(pid: int) -> list[str]:
-    """Return what the kernel's `stat` of a process says behind its name: the state first. ProcessLookupError, FileNotFoundError: it is gone."""
+    """Return what the kernel's `stat` of a process says behind its name: the state first. ProcessLookupError, FileNotFoundError: it is gone.
+
+    A mount's event loop must use `status_fields` instead. Since Linux commit 6650527444da this read waits for an execve of the
+    process, and before e780259b54e6 execve waits meanwhile for the mount to flush its close-on-exec files.
+    """
     with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
         return file.read().rpartition(")")[2].split()
 
@@ -56,7 +65,7 @@ def _is_ready(tid: int) -> bool:
 
 def _state(tid: int) -> str:
     try:
-        return stat_fields(tid)[0]
+        return status_fields(tid)["State"].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return ""
 
@@ -90,9 +99,11 @@ def is_exiting(pid: int) -> bool:
     if not pid:
         return False
     try:
-        return bool(int(stat_fields(pid)[6]) & _PF_EXITING)
+        facts = status_fields(pid)
     except (FileNotFoundError, ProcessLookupError):
         return True
+    # A thread gives up its memory before it closes its files (do_exit in kernel/exit.c). The kernel's own threads never have any.
+    return "VmSize" not in facts and not int(facts["SigIgn"], 16) & _STOPPED
 
 
 def ended_children() -> Iterator[tuple[int, int]]:

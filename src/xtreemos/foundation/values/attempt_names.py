@@ -11,13 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation.linux.cgroup_paths import path_of_process
-from xtreemos.foundation.linux.process_exit import stat_fields
+from xtreemos.foundation.linux.process_exit import status_fields
 
 ALL_JOBS: Final = "all"
 """A node without root has no control groups, so its mount counts the changes of all programs under this name."""
 TRIES: Final = 4
 _SHARED: Final = ".0"
-_PARENT: Final = 1  # of `stat_fields`
 
 
 def task_name(container: str, keeper: int | None) -> str:
@@ -65,4 +64,4 @@ def main_process_of(thread: int) -> int:
 
 
 def _parent_of(thread: int) -> int:
-    return int(stat_fields(thread)[_PARENT])
+    return int(status_fields(thread)["PPid"])

@@ -1,16 +1,21 @@
-"""Tells how the sender of a request waits for an absent server."""
+"""Tells when the sender of a request began, and how it waits for an absent server."""
 
 from __future__ import annotations
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from xtreemos.foundation.linux.process_exit import is_ending, is_exiting
+from xtreemos.foundation.linux.process_exit import began_s, is_ending, is_exiting
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside, job_of
 
 REPORTED_S: Final = 3.0
 """A job counts as waiting when one of its calls has made no progress for so long."""
+STAT_S: Final = 1.0
+STAT_READERS_MAX: Final = 16
+_stat_readers: Final = ThreadPoolExecutor(STAT_READERS_MAX, "stat")
 
 
 class Caller(Enum):
@@ -22,6 +27,14 @@ class Caller(Enum):
     """A program outside jobs, or a job with `--file-timeouts`."""
     DYING = auto()
     """A killed or exiting process, which the kernel keeps until its request is answered."""
+
+
+async def process_began_s(thread: int) -> float | None:
+    """Return `began_s` of a thread, or None after `STAT_S`: the read may wait for our own answer (see `stat_fields`)."""
+    try:
+        return await asyncio.wait_for(asyncio.wrap_future(_stat_readers.submit(began_s, thread)), STAT_S)
+    except TimeoutError:
+        return None
 
 
 def timeouts_mark(control: Path, job: str) -> Path:

@@ -20,11 +20,11 @@ import time
 from typing import Final
 
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.linux.process_exit import began_s
 from xtreemos.foundation.values.attempt_names import main_process_of
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import WHOLE
+from xtreemos.xtreemfs.client.callers import process_began_s
 from xtreemos.xtreemfs.client.jobs.results import ResultSync
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.user_losses import Login
@@ -49,9 +49,10 @@ class MountSync:
         uid, task, losses = 0 if self._client.identities.plain else q.uid, stakes.task_of(q.pid), stakes.user_losses
         is_stored = await self._store(uid, task)
         if task:
-            has_lost = losses.has_lost(uid, asked_s) or stakes.loss_of(task, _job_began_at(q.pid)) is not None
+            began_at = await _job_began_at(q.pid)
+            has_lost = losses.has_lost(uid, asked_s) or stakes.loss_of(task, began_at) is not None
         else:
-            has_lost = losses.has_news(login := _login_of(uid, q.pid))
+            has_lost = losses.has_news(login := await _login_of(uid, q.pid))
             if has_lost:
                 losses.note_told(login, boot_clock_s())
         if has_lost or not is_stored:
@@ -74,22 +75,22 @@ class MountSync:
         return not failed
 
 
-def _job_began_at(thread: int) -> float:
+async def _job_began_at(thread: int) -> float:
     """Return when a thread's job began, in seconds since 1970; the time of the boot if that is not known."""
     booted_at = time.time() - boot_clock_s()
     try:
-        return booted_at + began_s(main_process_of(thread))
+        return booted_at + (await process_began_s(main_process_of(thread)) or 0.0)
     except OSError:
         return booted_at
 
 
-def _login_of(uid: int, thread: int) -> Login:
+async def _login_of(uid: int, thread: int) -> Login:
     """Return a thread's login. One whose first process has ended counts as old as the boot."""
     try:
         session = os.getsid(thread) if thread else 0
     except ProcessLookupError:
         session = 0
-    return Login(uid, session, began_s(session))
+    return Login(uid, session, await process_began_s(session) or 0.0)
 
 
 def _is_written(inode: Inode, uid: int) -> bool:

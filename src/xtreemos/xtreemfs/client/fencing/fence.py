@@ -24,7 +24,6 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from xtreemos.foundation.linux.process_exit import start_ticks
 from xtreemos.xtreemfs.client.access import CHANGES
 from xtreemos.xtreemfs.client.fencing.handle_program import GET_HANDLE
 from xtreemos.xtreemfs.client.fencing.sharers import Sharers
@@ -69,8 +68,8 @@ class Fence:
         """By uid."""
         self._losing: list[Collection[int]] = []
         """Open files whose loss the lock book is about to record."""
-        self._bystanders: dict[tuple[int, int | None], frozenset[int]] = {}
-        """(thread, start time) -> the open files whose locks it is known not to share."""
+        self._bystanders: dict[tuple[int, tuple[int, int] | None], frozenset[int]] = {}
+        """(thread, `_life_of`) -> the open files whose locks it is known not to share."""
         for name in FENCED:
             setattr(operations, name, self._fenced(getattr(operations, name)))
         operations.offer_ioctl(GET_HANDLE, lambda q: m.IoctlReply(data=q.fh.to_bytes(8, sys.byteorder)))
@@ -103,7 +102,7 @@ class Fence:
         if isinstance(q, m.Write) and (q.write_flags & WRITE_CACHE or q.fh in self._client.locks.lost_handles()):
             return False  # the handler judges these by their open files
         lost, uncertain = self._suspects(q)
-        return bool(lost or uncertain) and not lost | uncertain <= self._bystanders.get((q.pid, start_ticks(q.pid)), frozenset())
+        return bool(lost or uncertain) and not lost | uncertain <= self._bystanders.get((q.pid, _life_of(q.pid)), frozenset())
 
     async def _check(self, q: m.Request, handler: Callable[[Any], Any]) -> Any:
         while self._needs_search(q):
@@ -115,7 +114,7 @@ class Fence:
             if not shared:
                 if len(self._bystanders) >= BYSTANDERS_MAX:
                     self._bystanders.clear()
-                self._bystanders[q.pid, start_ticks(q.pid)] = handles
+                self._bystanders[q.pid, _life_of(q.pid)] = handles
             while shared and self._suspects(q) == suspects:
                 await asyncio.sleep(LOOK_S)
         answer = handler(q)
@@ -177,6 +176,18 @@ class Fence:
             if descriptor.pid in holders and (rest := openers.keys() - held):
                 held |= await self._sharers(uid).handles_of(descriptor, rest)
         return held
+
+
+def _life_of(thread: int) -> tuple[int, int] | None:
+    """Tell a thread from later ones with its id, by the inode of its folder in /proc. Its start time could not be read without waiting.
+
+    If the kernel evicts that inode, the thread is only examined again.
+    """
+    try:
+        folder = os.stat(f"/proc/{thread}")
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    return folder.st_ino, folder.st_ctime_ns
 
 
 def _is_change(call: SlowRequest) -> bool:
