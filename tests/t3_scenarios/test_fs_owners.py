@@ -12,9 +12,11 @@ import pytest
 from kits.mount import PEOPLE, People, answer, next_process, with_mount
 from kits.mrc import DIR, run
 from xtreemos.xtreemfs.client.operations.names import EXCHANGE
+from xtreemos.xtreemfs.client.session import session as sessions
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import FMODE_EXEC, OPEN_KILL_SUIDGID
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease.holder_model import Tick
 from xtreemos.xtreemfs.model import NUMBER_BITS, Level, make_ino
 from xtreemos.xtreemfs.protocol import messages as p
 from xtreemos.xtreemfs.protocol.messages import OsdWrites
@@ -346,5 +348,20 @@ def test_a_file_and_a_folder_that_change_places_are_known_by_their_new_names_als
         ops.client.has_epochs = False
         await answer(ops.lookup(m.Lookup(*at, b"d")))
         assert inodes.get(file).kernel.known_as == (root, b"d")
+
+    run(tmp_path, lambda grid: with_mount(grid, work))
+
+
+@pytest.mark.parametrize("sleep_s", [0, 3600])
+def test_a_session_that_ran_out_while_the_machine_slept_has_ended_early_for_the_kernel(tmp_path, monkeypatch, sleep_s):
+    async def work(ops, root):
+        await answer(ops.mkdir(m.MkDir(1, root, PEOPLE["alice"], PEOPLE["alice"], 0, 0o755, 0, b"d")))
+        ends, later_s, slept_s = [], sessions.now_s() + 3600, sessions.slept_s() + sleep_s
+        with monkeypatch.context() as patch:
+            patch.setattr(ops.client.recall, "suspended", lambda _session, early: ends.append(early))
+            patch.setattr(sessions, "now_s", lambda: later_s)
+            patch.setattr(sessions, "slept_s", lambda: slept_s)
+            ops.client.session_of(root).feed(Tick())
+        assert ends == [bool(sleep_s)]
 
     run(tmp_path, lambda grid: with_mount(grid, work))

@@ -14,6 +14,11 @@ def boot_clock_s() -> float:
     return time.clock_gettime(_BOOT_CLOCK)
 
 
+def slept_s() -> float:
+    """Seconds for which the machine has been suspended since boot."""
+    return boot_clock_s() - time.monotonic()
+
+
 def slurm_time_s(text: str) -> float:
     """Return the seconds of a text that matches SLURM_TIME."""
     days, _, clock = text.rpartition("-")

@@ -21,6 +21,7 @@ import msgspec
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation.clocks import boot_clock_s as now_s
+from xtreemos.foundation.clocks import slept_s
 from xtreemos.foundation.linux.process_exit import machine_life
 from xtreemos.foundation.util.async_tasks import cancel_all
 from xtreemos.xtreemfs.client import gridtime, identity
@@ -55,6 +56,8 @@ from xtreemos.xtreemfs.protocol import calls, messages
 T = TypeVar("T")
 ANSWER_S = 5.0  # a connection on which a renewal is not answered for so long is given up
 log = logging.getLogger(__name__)
+
+SLEEP_MIN_S = 0.5  # less is within the lease's margin, or only the time between two readings of the clocks
 M = TypeVar("M")
 CHANGES_MAX = 8_192  # numbers from the oldest change under way on; the MRC refuses more than twice that
 NO_ROOM_S: Final = 1.0  # between tries of a job's change while the MRC's own disk is full
@@ -272,6 +275,7 @@ class Session:
         self.heard = asyncio.Event()
         """Is set when the MRC has answered a release or a renewal, or the session was opened; a new one each time."""
         self.recalls = self.suspensions = 0
+        self._slept_s = slept_s()
 
     # ---------------------------------------------------------------------------------------------------- for operations
 
@@ -595,9 +599,10 @@ class Session:
                     self.link.drop()
             case h.Suspend():
                 self.suspensions += 1
-                self._caches.suspended(self, early=effect.early)
+                has_slept = slept_s() > self._slept_s + SLEEP_MIN_S  # the kernel's timeouts stood still meanwhile
+                self._caches.suspended(self, early=effect.early or has_slept)
             case h.Resume():
-                pass
+                self._slept_s = slept_s()
             case _:
                 raise AssertionError(f"unknown effect {effect}")
 
