@@ -84,7 +84,7 @@ def checkout(release: Release) -> Path:
 
     The first use sets the checkout up for all tests, so that step has its own time limit and takes none of the test's time.
     """
-    words = [ROOT / "tools/releases/released.sh", str(release)]
+    words = [str(ROOT / "tools/releases/released.sh"), str(release)]
     with timeouts.paused():
         done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=SET_UP_S)
     if done.returncode == 3:

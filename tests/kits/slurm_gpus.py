@@ -77,12 +77,12 @@ def answers_of_slurm(output: str) -> list[str]:
 def job_of(options: str) -> tuple[dict[str, str], tuple[str, ...]]:
     """Return the variables that the script of `sbatch OPTIONS` finds on its first node, and the warnings."""
     order = slurm.sbatch([*options.split(), "job"], "#!/bin/sh\n", "/work", {}, GRID)
-    env = {name: re.sub(r'"\$\{CUDA_VISIBLE_DEVICES:-(.*)\}"', r"\1", value) for name, value in order.wanted.env.items()}
-    env = {name: value.replace("$XOS_NODE", "c1") for name, value in env.items()}
+    env = {name: value.replace("$XOS_NODE", "c1") for name, value in order.wanted.env.items()}
     if count := int(env.get("SLURM_GPUS_ON_NODE", 0)):
         assert f"gpus>={count}" in (order.wanted.where or "")
         env |= {"CUDA_VISIBLE_DEVICES": indexes(count), "XOS_GPUS": ",".join(f"GPU-{at}" for at in range(count))}
         env |= card_variables(count, 0)
+        env = {name: value.replace('"$CUDA_VISIBLE_DEVICES"', indexes(count)) for name, value in env.items()}
     if (nodes := order.wanted.nodes) > 1:
         env |= {"XOS_PARTS": str(nodes), "XOS_PART": "0", "PET_NNODES": str(nodes), "PET_NODE_RANK": "0", "PET_MASTER_ADDR": "p0"}
     return env, order.notes

@@ -28,6 +28,7 @@ from xtreemos.aem.definition.wrappers import (
 )
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
+from xtreemos.foundation.gpus import count_in
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
 _OF_BOOKING = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
@@ -179,7 +180,7 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
     for name, value in wanted.env.items():
         if not _NAME.fullmatch(name):
             raise UsageError(f"{name!r} cannot be the name of a variable")
-        if not (is_personal and wanted.gpus and name in _OF_BOOKING):
+        if not (is_personal and name in _OF_BOOKING and (wanted.gpus or count_in(wanted.on) or count_in(wanted.where))):
             lines.append(f"export {name}={word(value)}\n")
     program = " ".join(map(word, wanted.argv))
     if wanted.text is not None or wanted.setup:

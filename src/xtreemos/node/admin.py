@@ -133,6 +133,7 @@ class Features(Protocol):
     cluster: Membership
     health: Health
     mapped: MappedAccounts
+    components: list[Component]
     oversight: Oversight
     reservations: Reservations
 

@@ -220,6 +220,7 @@ def test_the_default_lets_no_parallel_job_begin_anew_without_consent_and_spares_
         (slurm.sbatch, "-o out -e logs/%x-%N.err -J fit", ["logs/fit-n2.err"]),
         (slurm.sbatch, "-o out -e /dev/null", []),
         (slurm.sbatch, "-N 2 -o out", ["out"]),
+        (slurm.sbatch, "--gres=gpu:2 --gpus-per-task=1 --gpu-bind=single:1 --mem-per-gpu=1G -o out", ["out"]),
         (pbs.qsub, "-o out -e logs -N fit", ["logs", "logs/fit.e0"]),
         (gridengine.qsub, "-cwd -j y -o logs/out -N fit", ["logs/out", "logs/out/fit.o0"]),
     ],

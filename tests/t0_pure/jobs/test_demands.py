@@ -102,4 +102,4 @@ def test_the_older_names_paths_and_a_single_id_are_accepted():
 def test_a_job_of_a_personal_grid_keeps_to_the_callers_cards_or_to_its_booking():
     caller = {"CUDA_VISIBLE_DEVICES": "3", "OTHER": "1"}
     assert submission_of(Wanted(["true"], inherit=False), caller, is_personal=True)[3] == {"CUDA_VISIBLE_DEVICES": "3"}
-    assert b"CUDA_VISIBLE_DEVICES" not in submission_of(Wanted(["true"], gpus=1, env=caller), caller, is_personal=True)[2]
+    assert b"CUDA_VISIBLE_DEVICES" not in submission_of(Wanted(["true"], where="gpus>=1", env=caller), caller, is_personal=True)[2]

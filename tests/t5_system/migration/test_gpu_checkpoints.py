@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import subprocess
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -20,7 +22,8 @@ pytestmark = [
 ]
 BACK_S = 150
 TRAINING = """\
-import ctypes, hashlib, os, signal, sys, time
+import ctypes, hashlib, os, signal, sys, threading, time
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
 cuda, weights, size = ctypes.CDLL("libcuda.so.1"), ctypes.c_uint64(), ctypes.c_size_t(32 << 15)
 def call(name, *arguments):
     assert getattr(cuda, name)(*arguments) == 0, name
@@ -34,6 +37,7 @@ with open(os.environ["XOS_JOB"] + ".own", "a") as own:
     print("began", file=own, flush=True)
     os.fsync(own)
 signal.signal(signal.SIGUSR1, lambda *_: None)
+threading.Thread(target=lambda: signal.sigwait({signal.SIGUSR2}) and os._exit(3), daemon=True).start()
 print("began", flush=True)
 expected = bytes(32)
 while not os.path.exists(os.environ["XOS_JOB"] + ".stop"):
@@ -95,6 +99,10 @@ def refusal(grid, command):
     return done.stderr.decode()
 
 
+def wait_copying(grid, node):
+    until(lambda: not grid.sh("pgrep -f '^cuda-checkpoint --action checkpoint'", user=None, node=node).returncode, "a checkpoint")
+
+
 def wait_saved(grid, job):
     until(lambda: grid.row(job).get("checkpoint_at"), "the job has a checkpoint")
 
@@ -148,6 +156,28 @@ def test_a_failed_lock_costs_nothing_and_a_failed_checkpoint_a_retry(grid):
     assert finish(grid, job) == ["began", "intact on n2 nvidia0"]
 
 
+def test_a_programs_own_exit_during_a_checkpoint_stands(grid):
+    job = train(grid, "--node n2 --gpus 1 --checkpoint-every 2s")
+    with fault(grid, "n2", "checkpoint-waits"):
+        wait_copying(grid, "n2")
+        grid.out(f"xos kill -USR2 {job}")
+        assert grid.sh(f"xos wait {job}").returncode == 3
+    assert grid.home("n1", f"{job}.own").read_text() == "began\n"
+
+
+def test_a_restored_foreground_job_still_gets_its_input(grid):
+    """The end of an evicted attempt closes its input, as the end of a job does."""
+    program = """import ctypes, os; ctypes.CDLL("libcuda.so.1").cuInit(0); open("reads", "w").close(); print(input())"""
+    typing = "until [ -e typed ]; do sleep 0.1; done; echo hello"
+    script = f"cd; ({typing}) | xos run --node n2 --gpus 1 --checkpoint-every 2s -- python3 -c '{program}'"
+    with subprocess.Popen(grid.inside("n1", "bash", "-c", script, user="alice"), env=grid.env, stdout=PIPE, stderr=PIPE) as run:
+        until(grid.home("n1", "reads").exists, "the program reads")
+        with fault(grid, "n2", "checkpoint"):
+            assert any(b"a checkpoint of its GPU has failed" in line for line in run.stderr)
+        grid.home("n1", "typed").touch()
+        assert run.communicate(timeout=BACK_S)[0] == b"hello\n"
+
+
 def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_cut(grid):
     """The cards of n1 are taken at first, so the jobs start on n2."""
     other = train(grid, "--node n1 --gpus 2")
@@ -156,9 +186,7 @@ def test_a_training_outlives_the_death_of_xosd_during_a_checkpoint_and_a_power_c
     grid.out(f"xos kill -9 {other}")
     wait_saved(grid, job)
     with fault(grid, "n2", "checkpoint-waits"):
-        until(
-            lambda: not grid.sh("pgrep -f '^cuda-checkpoint --action checkpoint'", user=None, node="n2").returncode, "a checkpoint"
-        )
+        wait_copying(grid, "n2")
         grid.out(f"xos kill --all-processes -USR1 {job}")
         grid.out(f"kill -9 {grid.pid('n2', 'xosd')}", user=None, node="n2")
     before = until(lambda: grid.row(job).get("checkpoint_at"), "xosd is back")

@@ -11,7 +11,7 @@ from xtreemos.adapters.batch import cards, hostlists, slurm_options
 from xtreemos.adapters.batch.options import Chosen
 from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_in, cores_of, host_name, size_bytes
 from xtreemos.errors import UsageError
-from xtreemos.foundation.gpus import indexes, reported
+from xtreemos.foundation.gpus import reported
 from xtreemos.foundation.releases import Feature, query_for
 from xtreemos.jobs.script import Word
 from xtreemos.names import PARTS_MAX, is_reservation
@@ -195,7 +195,7 @@ def _gpu_variables(chosen: Chosen, gpus: int) -> dict[str, str]:
     """Return what a job with GPUs is told of them. Its steps read the binding from these variables."""
     cards.binding_of(chosen)  # a wrong value must fail the submission, not the first step
     told = {f"SLURM_{key[2:].upper().replace('-', '_')}": value for key in _TOLD if (value := cards.value_of(chosen, key))}
-    return told | {"SLURM_GPUS_ON_NODE": str(gpus), "SLURM_JOB_GPUS": Word(f'"${{CUDA_VISIBLE_DEVICES:-{indexes(gpus)}}}"')}
+    return told | {"SLURM_GPUS_ON_NODE": str(gpus), "SLURM_JOB_GPUS": Word('"$CUDA_VISIBLE_DEVICES"')}
 
 
 def _gpu_query(chosen: Chosen, types: frozenset[str], grid: Grid) -> str:

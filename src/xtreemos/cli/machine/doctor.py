@@ -210,8 +210,13 @@ def _of_gpu_checkpoints() -> list[Check]:
 
 
 def _gpu_summary(checks: Sequence[Check]) -> str:
-    if any(check.state == "fail" for check in checks):
-        return "The self-test has not passed. To report that, send this output to the maintainers."
+    if failed := {check.name for check in checks if check.state == "fail"}:
+        is_of_step = not failed <= {"card", "driver", "tool", "machine"}
+        return (
+            "The self-test has not passed. To report that, send this output to the maintainers."
+            if is_of_step
+            else "The self-test could not run."
+        )
     return "The self-test has passed, so this node checkpoints jobs with one GPU until its driver changes."
 
 

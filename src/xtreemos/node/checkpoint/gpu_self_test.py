@@ -177,7 +177,13 @@ def _test_kind(paths: NodePaths, cards: Sequence[Card]) -> list[Check]:
     busy = asyncio.run(_booked(paths))
     if not (free := [card for card in cards if card.uuid not in busy]):
         return [
-            Check("card", "fail", "jobs have booked all cards of this kind", "nothing was tested", "xos pause, and try again later")
+            Check(
+                "card",
+                "fail",
+                "jobs have booked all cards of this kind",
+                "nothing was tested; an earlier result still holds",
+                "xos pause, and try again later",
+            )
         ]
     if lacking := _lacking(free[0]):
         rows, managed_bytes = [lacking], None

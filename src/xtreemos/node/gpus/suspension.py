@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from xtreemos.foundation.criu import obstacles
 from xtreemos.foundation.jobd.model import NotSaved
+from xtreemos.foundation.linux.process_exit import is_exiting
 from xtreemos.foundation.linux.proctree import pid_inside
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.node.gpus import driver
@@ -87,14 +88,9 @@ class Suspension:
             except NotSaved as error:
                 hint = "; if that process is a forked worker, start it by `spawn` or `forkserver`" if len(inner) > 1 else ""
                 raise NotSaved(f"its process {pid} has the GPU open, but {error.message}{hint}") from error
-        self._write(record := _Record(uuid, inner))
+        self._write(_Record(uuid, inner))
         for pid in inner:
-            try:
-                await self._act("lock", pid, "--timeout", f"{LOCK_S * 1000:.0f}")
-            except NotSaved as error:
-                if not self._exists(pid):  # a lock can crash the process
-                    self._write(replace(record, awaited=(pid, _FAILED), failure=error.message))
-                raise
+            await self._act("lock", pid, "--timeout", f"{LOCK_S * 1000:.0f}")
 
     async def checkpoint(self) -> None:
         """Move the state of the locked processes into their memory. Raises XosError."""
@@ -105,24 +101,36 @@ class Suspension:
     async def restore(self, uuid: str, *, always_maps: bool = False) -> None:
         """Put the state of all checkpointed processes on a card. Raises NotSaved if a process may be damaged, and jobd's errors."""
         record = self._read()
-        if record.awaited and (record.failure or await self._state(record.awaited[0]) != record.awaited[1]):
-            raise NotSaved(record.failure or f"{CHECKPOINT_TOOL} has not finished a step")
+        if record.awaited:
+            with self._unless_ended(pid := record.awaited[0]):
+                if record.failure or await self._state(pid) != record.awaited[1]:
+                    raise NotSaved(record.failure or f"{CHECKPOINT_TOOL} has not finished a step")
+        record = replace(record, awaited=None, failure="")
         options = () if uuid == record.uuid and not always_maps else ("--device-map", f"{record.uuid}={uuid}")
         for pid in filter(self._exists, record.pids):
-            if await self._state(pid) == CHECKPOINTED:
-                await self._risk(record, "restore", pid, LOCKED, *options)
-        self._write(replace(record, awaited=None))
+            with self._unless_ended(pid):
+                if await self._state(pid) == CHECKPOINTED:
+                    await self._risk(record, "restore", pid, LOCKED, *options)
+        self._write(record)
 
-    async def unlock(self) -> None:
-        """Let the restored processes continue, and remove the record. Raises as `restore` does."""
-        for pid in filter(self._exists, self._read().pids):
-            try:
+    async def unlock(self) -> bool:
+        """Let the restored processes continue, and remove the record. Returns whether all still exist. Raises as `restore` does."""
+        pids = self._read().pids
+        for pid in filter(self._exists, pids):
+            with self._unless_ended(pid):
                 if await self._state(pid) != RUNNING:
                     await self._act("unlock", pid)
-            except NotSaved:
-                if self._exists(pid):  # else it has ended since the unlock of an earlier process
-                    raise
         self._path.unlink(missing_ok=True)
+        return all(map(self._exists, pids))
+
+    @contextlib.contextmanager
+    def _unless_ended(self, pid: int) -> Iterator[None]:
+        """A process may end at any step, because its threads run on. It is then not damaged, and its own exit status counts."""
+        try:
+            yield
+        except NotSaved:
+            if self._exists(pid):
+                raise
 
     async def _risk(self, record: _Record, action: str, pid: int, result: str, *options: str) -> None:
         self._write(replace(record, awaited=(pid, result)))
@@ -134,7 +142,7 @@ class Suspension:
         self._write(replace(record, awaited=None))
 
     def _exists(self, pid: int) -> bool:
-        return pid in map(pid_inside, self._pids())
+        return any(pid_inside(one) == pid and not is_exiting(one) for one in self._pids())
 
     async def _state(self, pid: int) -> str:
         return await self._run("get-state", ["--get-state", "--pid", str(pid)], ASK_S)

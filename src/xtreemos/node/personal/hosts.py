@@ -89,7 +89,7 @@ def _output(destination: str, script: str, given: bytes | IO[bytes] = b"", optio
     if done.returncode:
         hint = f"`ssh {destination}` must work without a prompt, and allow port forwarding" * (done.returncode == _SSH_FAILED)
         raise Unreachable(f"{destination}: {why_ended(done.stderr) or f'exit code {done.returncode}'}", hint)
-    return done.stdout
+    return bytes(done.stdout)
 
 
 def _member(host: Host, verb: str, *words: str) -> str:

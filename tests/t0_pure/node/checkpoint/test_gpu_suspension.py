@@ -50,6 +50,7 @@ class Driver:
 @pytest.fixture(autouse=True)
 def _same_numbers_inside(monkeypatch):
     monkeypatch.setattr(suspension, "pid_inside", lambda pid: pid)
+    monkeypatch.setattr(suspension, "is_exiting", lambda _pid: False)
 
 
 async def goes_on(folder, driver, uuid="GPU-a"):
@@ -84,6 +85,21 @@ def test_only_another_card_is_mapped(tmp_path, uuid, maps):
     driver = Driver()
     assert asyncio.run(goes_on(tmp_path, driver, uuid))
     assert (driver.maps, driver.count) == (maps, CALLS)
+
+
+def test_a_process_that_ends_during_its_checkpoint_leaves_the_others_running(tmp_path):
+    driver, living = Driver(5, ["fails"]), list(PIDS)
+    state = Suspension(tmp_path, driver.execute, lambda: living)
+
+    async def save():
+        await state.lock("GPU-a", PIDS)
+        with pytest.raises(NotSaved):
+            await state.checkpoint()
+        driver.damaged.remove(living.pop())
+        await state.restore("GPU-a")
+        return await state.unlock()
+
+    assert (asyncio.run(save()), driver.states[PIDS[0]]) == (False, "running")
 
 
 @pytest.mark.parametrize("record", [b"", b'{"uuid": "a=b,c", "pids": [11]}', b'{"uuid": "a", "pids": ["--help"]}'])

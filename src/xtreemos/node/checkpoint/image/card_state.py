@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
 from xtreemos.aem.scheduling.model import memory_text
-from xtreemos.aem.status import ExitRecord, is_success, with_lost_data
+from xtreemos.aem.status import ExitRecord, with_lost_data
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.gpus import Card
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY
@@ -44,7 +44,10 @@ FAILURES_MAX: Final = 2
 """After so many lost attempts for one of these reasons, a node does not try that step for the job again."""
 RESUME_WAIT_S: Final = 60.0
 SPARE_BYTES: Final = 64 << 20
-_REASONS_OF_CRASHES: Final = (None, "", REASON_MEMORY, REASON_NODE_MEMORY)
+BLAMED_S: Final = 10.0
+"""If a process has ended while its state was off the card, a crash of the job within this time counts as the driver's."""
+_CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGABRT, signal.SIGKILL)
+_OUT_OF_MEMORY: Final = (REASON_MEMORY, REASON_NODE_MEMORY)
 
 
 class CardStates(JobHook):
@@ -55,6 +58,7 @@ class CardStates(JobHook):
         self._gpus = gpus
         self._resuming: dict[str, asyncio.Task[None]] = {}
         self._tasks = Tasks()
+        self._blamed_until_s: dict[str, float] = {}
         self._restored: set[str] = set()
         """The restored attempts whose state has not reached their card yet."""
         self._failures: dict[str, list[str]] = {}
@@ -99,7 +103,7 @@ class CardStates(JobHook):
         if len(running.cards) > 1 or running.part:
             return "holds a GPU, and only a job with a single GPU can be saved"
         if running.keep_s is None or is_optional or running.into:
-            return "holds a GPU, and was not started with --checkpoint-every"
+            return "holds a GPU, and has no periodic checkpoints; see --checkpoint-every"
         if self.trouble or card is None:
             return f"holds a GPU of node {self._jobs.node}, but {self.trouble or 'that card does not answer'}"
         if running.is_frozen or running.state == "stopped":
@@ -179,7 +183,9 @@ class CardStates(JobHook):
             while running.exit is None and not running.has_moved:
                 try:
                     await state.restore(running.cards[0])
-                    await state.unlock()
+                    if not await state.unlock():
+                        self._blamed_until_s[running.key] = time.monotonic() + BLAMED_S
+                        return
                 except Unreachable:  # a jobd that has died takes the job with it
                     await asyncio.sleep(JOBD_AGAIN_S)
                 else:
@@ -212,16 +218,21 @@ class CardStates(JobHook):
 
     async def review(self, running: RunningAttempt, record: ExitRecord) -> ExitRecord:
         """The driver may end a process whose state it copies, and the copy may exhaust the memory. The job has then not failed by itself."""
-        if not self.is_suspended(running) or is_success(record) or record.get("reason") not in _REASONS_OF_CRASHES:
+        if not (self.is_suspended(running) or time.monotonic() < self._blamed_until_s.get(running.key, 0.0)):
             return record
-        number = record.get("signal") or max(0, (record.get("code") or 0) - 128)
-        is_sent = number and number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, running.requeue_signal)
-        if running.why or running.eviction or running.is_being_killed or is_sent:
+        has_crashed = (record.get("signal") or (record.get("code") or 0) - 128) in _CRASHES and not record.get("reason")
+        if (
+            running.why
+            or running.eviction
+            or running.is_being_killed
+            or not (has_crashed or record.get("reason") in _OUT_OF_MEMORY)
+        ):
             return record
-        return with_lost_data(record, f"{self._reason(running)}: {record.get('reason') or 'the program has ended meanwhile'}")
+        return with_lost_data(record, f"{self._reason(running)}: {record.get('reason') or 'the program has crashed meanwhile'}")
 
     def release(self, running: RunningAttempt) -> None:
         self._failures.pop(running.key, None)
+        self._blamed_until_s.pop(running.key, None)
         self._restored.discard(running.key)
 
 

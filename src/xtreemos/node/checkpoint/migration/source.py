@@ -182,7 +182,7 @@ class MigrationSource:
         spec = self._saver.jobs.spec_of(running)
         spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
         if running.cards:
-            await self._save_first(running, spec, node)
+            await self._save_first(running, spec, node, tell)
         if not self._saver.is_plain(running, spec):
             return await self._try(running, spec, node, must=must, tell=tell)
         own = Software(await self._saver.captures.refresh())  # without an earlier capture, which its user may have removed
@@ -201,12 +201,14 @@ class MigrationSource:
                 raise NotMoved(f"{refused.message}; {error.message}") from error
         return await self._try(running, spec, node, replace(captured, fingerprint="") if is_exact else captured, tell=tell)
 
-    async def _save_first(self, running: RunningAttempt, spec: JobSpec, node: str | None) -> None:
+    async def _save_first(self, running: RunningAttempt, spec: JobSpec, node: str | None, tell: Tell | None) -> None:
         """The target restores a GPU's state only after the original has ended. If that fails, the job continues from this checkpoint."""
         await self._check_may_leave(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections), self.pool(running.vo) as pool:
             await (pool.verify(node, spec.where) if node else self._choose(pool, running, spec))
         await self._save(running, spec.drop_connections)
+        if tell:
+            tell("the job has a new checkpoint, from which it continues if the target cannot restore its GPU after the move")
 
     async def _check_may_leave(self, running: RunningAttempt) -> None:
         if running.detached:

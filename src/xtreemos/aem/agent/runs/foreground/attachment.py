@@ -51,6 +51,8 @@ from xtreemos.foundation.clocks import span
 from xtreemos.foundation.ipc.frames import Frame, Kind
 from xtreemos.names import login_node_of
 
+CLOSED_INPUT_S = 2.0
+"""A program that still runs so long after its input was closed has closed that input itself."""
 EVENTS_MAX = 64
 SIGNALS_MAX = 64
 ANSWER_S = 5.0
@@ -128,6 +130,8 @@ class Attachment:
         self._end: dict[str, Any] | None = None
         self._signals: deque[dict[str, Any]] = deque(maxlen=SIGNALS_MAX)  # events, numbered, that jobd may not have yet
         self._signal_count = 0
+        self._has_exited = False
+        self._refusal: asyncio.TimerHandle | None = None
 
     @property
     def placement(self) -> Placement:
@@ -272,13 +276,34 @@ class Attachment:
         """Pass the frames of the present call on, and return its exit record."""
         call = self.placement.call
         frame = self.placement.first or await call.receive()
-        while frame.kind is not Kind.RESULT:
-            if frame.kind in STREAM_KINDS and self._long_way is not None:
-                self._long_way.pass_down(frame)
-            elif frame.kind is Kind.EVENT:
-                await self._on_event(frame.body)
-            frame = await call.receive()
+        self._has_exited = False
+        try:
+            while frame.kind is not Kind.RESULT:
+                if frame.kind in STREAM_KINDS and self._long_way is not None:
+                    self._long_way.pass_down(frame)
+                elif frame.kind is Kind.EVENT:
+                    await self._on_event(frame.body)
+                frame = await call.receive()
+        finally:
+            self._withdraw_refusal()
         return frame.body.get("exit") or {}
+
+    async def _on_input_closed(self, refused: InputRefused) -> None:
+        """The end of an attempt closes its input too. A ghost that was told so would send nothing to the next attempt."""
+
+        def tell() -> None:
+            with contextlib.suppress(asyncio.QueueFull):  # the node then drops the further input
+                self._events.put_nowait(refused)
+
+        if not self._retryable:
+            await self._events.put(refused)
+        elif not self._has_exited:
+            self._withdraw_refusal()
+            self._refusal = asyncio.get_running_loop().call_later(CLOSED_INPUT_S, tell)
+
+    def _withdraw_refusal(self) -> None:
+        if self._refusal is not None:
+            self._refusal.cancel()
 
     async def _on_event(self, body: dict[str, Any]) -> None:
         kind = body.get("type")
@@ -287,6 +312,8 @@ class Attachment:
         elif kind == "state" and body.get("state") == "running":
             await self._events.put(Continued())
         elif kind == "state" and body.get("state") == "exited":
+            self._has_exited = True
+            self._withdraw_refusal()
             await self._events.put(Ending())
         elif kind == "attached":
             await self._on_attached(body)
@@ -301,7 +328,7 @@ class Attachment:
         elif kind == "stdin-emptied":
             await self._events.put(InputEmptied())
         elif kind == "stdin-closed":
-            await self._events.put(InputRefused(int(body.get("read") or 0)))
+            await self._on_input_closed(InputRefused(int(body.get("read") or 0)))
         elif kind == "left" and (body.get("ended") or not self._told_left):
             self._told_left = True  # what is left may change with each process that a build starts
             await self._events.put(Message(left_line(body), for_person=True))
