@@ -28,7 +28,13 @@ NAMES: Final = ("memory", "vendor", "model", "driver", "uuid")
 NVIDIA: Final = "nvidia"
 VARIABLE: Final = "XOS_GPUS"
 """Tells a job the UUIDs of its cards."""
-CHOOSING: Final = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK")
+CHOOSING: Final[tuple[str, ...]] = (
+    "CUDA_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+    "HIP_VISIBLE_DEVICES",
+    "GPU_DEVICE_ORDINAL",
+    "ZE_AFFINITY_MASK",
+)
 """The caller's choice of GPUs. It travels with a job, but only a node without a sandbox passes it on."""
 _WORDS_MAX: Final = 8
 _REPORTED: Final = re.compile(r"(\S{1,80}) (\S{1,20}) (\d{1,9})M (\S{1,40}) (.{0,80})")

@@ -180,7 +180,7 @@ def script(wanted: Wanted, *, foreground: bool = False, is_personal: bool = Fals
     for name, value in wanted.env.items():
         if not _NAME.fullmatch(name):
             raise UsageError(f"{name!r} cannot be the name of a variable")
-        if not (is_personal and name in _OF_BOOKING and (wanted.gpus or count_in(wanted.on) or count_in(wanted.where))):
+        if not (is_personal and name in _OF_BOOKING and count_in(wanted.demands().on)):
             lines.append(f"export {name}={word(value)}\n")
     program = " ".join(map(word, wanted.argv))
     if wanted.text is not None or wanted.setup:
