@@ -40,6 +40,6 @@ def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
         "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy", "containers", "rdma",
         "temporary_vos", "isolation", "owner_rules", "wide_parallel", "drained", "troubles",
         "programs", "folders", "folder_ids", "cluster", "rootless", "takes_limits", "grid_home", "group", "time_left", "pilot_time",
-            "personal_grid", "whole_cores", "console",
+            "personal_grid", "whole_cores", "console", "gpu_checkpoints",
     }, "these are the daemon's"  # fmt: skip
     assert not said - ATTRIBUTES.keys()

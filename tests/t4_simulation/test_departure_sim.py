@@ -41,7 +41,7 @@ class Node(SimNode):
         """Depart, and switch the machine off. Return the departure's answer."""
         local, jobs = self.local, self.jobs
         local.wait_life, local.say = lambda: asyncio.sleep(0), lambda *_: None
-        local.usage = lambda _running: SimpleNamespace(memory_bytes=0)
+        local.bytes_to_save = lambda _running: 0
         moves = SimpleNamespace(
             handing=SimpleNamespace(sparing=lambda _running: contextlib.nullcontext(), send_away=self._send_away),
             saver=SimpleNamespace(cancel_rounds=lambda _running: None),
