@@ -57,7 +57,8 @@ def search_path(of_caller: str, user: str, vo: str, shown: tuple[str, ...] = (),
     entries, own = folders.kept_entries(of_caller, bool), JOB_PATH.split(":")
     further = [one for one in entries if folders.is_in(one, installed) and one.rstrip("/") not in own]
     before = entries[: entries.index("/usr/bin")] if "/usr/bin" in entries else entries
-    early = {one for one in before if one in further or one in own} if set(further).intersection(before) else set()
+    last = max((at for at, one in enumerate(before) if one in further), default=-1)
+    early = {one for one in before[: last + 1] if one in further or one in own}
     kept = [one for one in entries if one in early or is_everywhere(one, user, vo) or folders.is_in(one, shown)]
     return folders.with_overrides(":".join([*kept, JOB_PATH, *(one for one in further if one not in kept)]))
 
