@@ -43,6 +43,7 @@ SLEEP_ALLOWED = {
     "adapters/batch/folder.py": "a file server that comes back tells nobody; that wait has a deadline",
     "node/ssh/leftovers.py": "`xos down` waits for processes that are not its children",
     "node/checkpoint/rollback/writer_exclusion.py": "the kernel has no wait for a file lock with a timeout",
+    "node/checkpoint/gpu_self_test_program.py": "CRIU saves it, so it holds no socket and looks for a file; the self-test has a deadline",
     "cli/machine/cluster.py": "a drain asks again whether the remaining jobs can move",
     "topics.py": "a door or server that comes back tells nobody; that wait has a deadline",
     "groups/copies.py": "a door that comes back tells nobody; and who waits for a random time finds that another one has written the snapshot",
@@ -52,7 +53,7 @@ SLEEP_ALLOWED = {
     "adapters/batch/launcher.py": "a step that was replaced by its program, or killed, tells nobody that its CPUs are free",
     "remotefs/mounts.py": "rclone tells nobody when its cache is uploaded; that wait has a deadline",
     "remotefs/keeper.py": "no portable event says that a folder is mounted, a socket removed, or a process group empty",
-    "lab/": "whole machines and emptied cgroups become ready without telling anybody; every wait there has a deadline",
+    "lab/": "whole machines and emptied cgroups become ready without telling anybody; every wait there has a deadline, or ends with its machine",
 }
 
 CODE_ALLOWED = {

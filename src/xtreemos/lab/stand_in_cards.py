@@ -11,7 +11,7 @@ import glob
 import os
 import socket
 import sys
-import threading
+import time
 from pathlib import Path
 
 LOOK_S = 0.1
@@ -29,7 +29,8 @@ def _serve(folder: Path, path: str) -> None:
 
 def main() -> None:
     """Serve until the machine is switched off."""
-    while not threading.Event().wait(LOOK_S):
+    while True:
+        time.sleep(LOOK_S)
         for path in glob.glob("/proc/[0-9]*/root/dev/shm/stand-in-card.*"):
             with contextlib.suppress(OSError):  # it has been served by way of another process of its sandbox, or has ended
                 _serve(Path(sys.argv[1]), path)

@@ -10,6 +10,7 @@ import ctypes
 import hashlib
 import os
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -51,7 +52,7 @@ class Probe:
 
 def _run_when_asked(step: Callable[[], None]) -> None:
     while not Path(f"{step.__name__}.asked").exists():
-        threading.Event().wait(POLL_S)
+        time.sleep(POLL_S)
     try:
         step()
     except (OSError, AttributeError) as error:
