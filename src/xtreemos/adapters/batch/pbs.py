@@ -248,9 +248,12 @@ def _needs(chosen: Chosen, grid: Grid) -> tuple[dict[str, Any], list[int], dict[
     conditions = [words.among(hosts)] if len(hosts) > 1 else []
     bounds = range(len(hosts), (len(hosts) if hosts[0] else min(total, PARTS_MAX)) + 1)
     largest = max(chunk.cpus or 1 for chunk in chunks)
-    nodes = (
-        total if asked.scatter and not hosts[0] else words.node_count(total, largest, bounds, lambda: words.cores_of(grid, None))
-    )
+    if asked.scatter and not hosts[0]:
+        nodes = total
+    else:
+        nodes = words.node_count(
+            bounds, lambda count: (-(-total // count) * largest, 0), lambda: [(cores, 0) for cores in words.cores_of(grid, None)]
+        )
     if nodes > PARTS_MAX:
         raise UsageError(f"a job has at most {PARTS_MAX} nodes")
     left = iter(chunks)

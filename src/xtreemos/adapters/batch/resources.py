@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from xtreemos.adapters.batch import cards, hostlists, slurm_options
 from xtreemos.adapters.batch.options import Chosen
-from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_in, cores_of, host_name, size_bytes
+from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_in, cores_of, host_name, node_count, size_bytes
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import reported
 from xtreemos.foundation.releases import Feature, query_for
@@ -137,16 +137,14 @@ def _tasks(chosen: Chosen, request: cards.Request, named: list[str], candidates:
     total = chosen.count("--ntasks") or request.tasks_for(request.total)
     per_node = chosen.count("--ntasks-per-node") or request.tasks_for(request.per_node)
     counts = _node_counts(chosen, request, named, total=total, per_node=per_node)
-    sizes = candidates.sizes() if len(counts) > 1 else []
 
     def tasks_on(nodes: int) -> list[int]:
         return slurm_options.spread(total or nodes * (per_node or 1), nodes)
 
-    def fits(nodes: int) -> bool:
-        cpus, gpus = _cpus(chosen, request, tasks_on(nodes))[0], request.by_node(tasks_on(nodes))[0]
-        return sum(cores >= cpus and suitable >= gpus for cores, suitable in sizes) >= nodes
+    def needs(nodes: int) -> tuple[int, int]:
+        return _cpus(chosen, request, tasks_on(nodes))[0], request.by_node(tasks_on(nodes))[0]
 
-    nodes = next(filter(fits, counts[: len(sizes)]), counts[0])
+    nodes = node_count(counts, needs, candidates.sizes)
     return tasks_on(nodes), bool(total or per_node or request.per_task or request.tasks_per_card)
 
 

@@ -139,13 +139,17 @@ def _task_numbers(members: Sequence[Job]) -> list[int]:
     return [index for one in ranges(members[0].label.tasks) for index in one] if members and members[0].label.tasks else []
 
 
-def node_count(tasks: int, cpus_per_task: int, bounds: range, cores: Callable[[], Sequence[float]]) -> int:
-    """Return the fewest nodes within `bounds` on which the tasks fit, or the lower bound if the grid has no such nodes."""
-    sizes = cores() if len(bounds) > 1 else ()
-    fitting = (
-        count for count in bounds[: len(sizes)] if sum(size >= -(-tasks // count) * cpus_per_task for size in sizes) >= count
-    )
-    return next(fitting, bounds[0])
+def node_count(bounds: range, needs: Callable[[int], tuple[int, int]], sizes: Callable[[], Sequence[tuple[float, int]]]) -> int:
+    """Return the fewest nodes within `bounds` on which a job fits, or the lower bound if the grid has no such nodes.
+
+    `needs` returns the cores and GPUs that the job needs on each of so many nodes, and `sizes` those that the grid's nodes have.
+    """
+    found = sizes() if len(bounds) > 1 else ()
+    for count in bounds[: len(found)]:
+        cpus, gpus = needs(count)
+        if sum(cores >= cpus and cards >= gpus for cores, cards in found) >= count:
+            return count
+    return bounds[0]
 
 
 def cores_in(row: Mapping[str, Any]) -> float:
