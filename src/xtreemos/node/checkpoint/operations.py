@@ -375,9 +375,7 @@ class Checkpoints:
             return
         await start.wait_background()  # for the user's ticket
         with self._giving_up(spec):
-            whose = self._saver.whose_job(spec)
-            found = await self._locate(whose, running, spec)
-            if found is None or (label := await self._verify(found[1], whose)).software is None or not label.size_bytes:
+            if (found := await self._saved_image(start)) is None or (label := found[1]).software is None:
                 return
             if label.software.fingerprint == await self._saver.captures.refresh() or not label.software.digest:
                 return
@@ -401,12 +399,19 @@ class Checkpoints:
             return
         await start.wait_background()  # for the user's ticket
         with self._giving_up(spec):
-            whose = self._saver.whose_job(spec)
-            found = await self._locate(whose, running, spec)
-            if found is None or not (label := await self._verify(found[1], whose)).size_bytes:
+            if (found := await self._saved_image(start)) is None:
                 return
-            if kind := (await self._read_head(found[0], label, label.id)).card_kind:
+            shelf, label = found
+            if kind := (await self._read_head(shelf, label, label.id)).card_kind:
                 self._saver.cards.book(running, kind)
+
+    async def _saved_image(self, start: Start) -> tuple[CheckpointStore, Label] | None:
+        """Return the store and the verified label of the checkpoint from which a job starts, if that checkpoint has an image."""
+        whose = self._saver.whose_job(start.spec)
+        if (found := await self._locate(whose, start.running, start.spec)) is None:
+            return None
+        label = await self._verify(found[1], whose)
+        return (found[0], label) if label.size_bytes else None
 
     async def _locate(self, whose: Whose, running: RunningAttempt, spec: JobSpec) -> tuple[CheckpointStore, bytes] | None:
         """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
