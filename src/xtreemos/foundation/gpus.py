@@ -28,8 +28,11 @@ NAMES: Final = ("memory", "vendor", "model", "driver", "uuid")
 NVIDIA: Final = "nvidia"
 VARIABLE: Final = "XOS_GPUS"
 """Tells a job the UUIDs of its cards."""
+VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
+ORDER: Final = "CUDA_DEVICE_ORDER"
+BY_ADDRESS: Final = "PCI_BUS_ID"
 CHOOSING: Final[tuple[str, ...]] = (
-    "CUDA_VISIBLE_DEVICES",
+    VISIBLE,
     "ROCR_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
     "GPU_DEVICE_ORDINAL",
@@ -140,6 +143,11 @@ def choose(cards: Iterable[Card], busy: Collection[str], count: int, wanted: str
     for card in sorted(free, key=lambda card: (not card.is_accelerator, not card.memory_bytes, card.memory_bytes)):
         by_vendor.setdefault(card.vendor, []).append(card)
     return max((same[:count] for same in by_vendor.values()), key=len, default=[])
+
+
+def cuda_variables(cards: str) -> dict[str, str]:
+    """Return the variables that show CUDA only these cards, which are numbered by their PCI address."""
+    return {VISIBLE: cards, ORDER: BY_ADDRESS}
 
 
 def indexes(count: int) -> str:

@@ -121,7 +121,7 @@ def _checked(text: str) -> bytes:
 
 
 def _environment(wanted: Wanted, caller: Mapping[str, str]) -> dict[str, str]:
-    of_cards = (*gpus.CHOOSING, "CUDA_DEVICE_ORDER", gpus.VARIABLE) if caller.keys() & set(gpus.CHOOSING) else ()
+    of_cards = (*gpus.CHOOSING, gpus.ORDER, gpus.VARIABLE) if caller.keys() & set(gpus.CHOOSING) else ()
     env = {name: value for name, value in caller.items() if wanted.inherit or name in _SESSION or name in of_cards}
     if not wanted.inherit and "PATH" in env:  # the job does not know of the modules, so it could not unload them
         of_modules = set(folders.module_paths(caller)) - set(os.defpath.split(":"))

@@ -28,10 +28,10 @@ from xtreemos.aem.definition.wrappers import (
 )
 from xtreemos.errors import JSON_ERRORS, UsageError
 from xtreemos.foundation.demands import BadArgument, Demands, checked
-from xtreemos.foundation.gpus import count_in
+from xtreemos.foundation.gpus import ORDER, VISIBLE, count_in
 from xtreemos.jobs.model import SCRIPT_VARIABLE, Label, ranges
 
-_OF_BOOKING = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
+_OF_BOOKING = (VISIBLE, ORDER)
 """Without a sandbox, other values would lead a job to cards that it has not booked."""
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LITERAL = re.compile(r"""(?:"\$\(\[ -d )?((?:'[^']*'|"[^"$`\\]*"|[\w@%+=:,./-])*)(\S?)""")

@@ -5,8 +5,8 @@ import pytest
 from xtreemos.aem.agent.runs.submission.description import environment
 from xtreemos.aem.jobspec import carried_env
 from xtreemos.errors import UsageError
+from xtreemos.foundation.gpus import BY_ADDRESS, ORDER, VISIBLE
 from xtreemos.node.gpus import numbering, probe
-from xtreemos.node.gpus.numbering import BY_ADDRESS, ORDER, VISIBLE
 from xtreemos.node.rootless.cards import without_booking
 from xtreemos.node.slurm.cards import allotted
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -42,10 +42,6 @@ def _own_grid() -> Iterator[Places]:
         context.fail(error)
     except OSError as error:
         context.fail(XosError(f"{error.filename or personal_dir()}: {error.strerror or error}", "correct that and try again"))
-
-
-def _card_names(cards: list[dict[str, Any]]) -> str:
-    return ",".join(card["uuid"] if card["number"] is None else str(card["number"]) for card in cards) or "none"
 
 
 @app.command()
@@ -92,12 +88,14 @@ def add(
 def status(as_json: Json = False) -> None:
     """Show whether your personal grid is up, and which of its nodes are connected."""
     with _own_grid() as places:
+        from xtreemos.node.gpus import numbering
         from xtreemos.node.personal import grid
 
         found = grid.status(places)
         rows = [(row["node"], row["ssh"] or "this one", "yes" if row["connected"] else "no") for row in found["nodes"]]
         if any(row["gpus"] for row in found["nodes"]):
-            with_cards = [(*cells, _card_names(row["gpus"])) for cells, row in zip(rows, found["nodes"], strict=True)]
+            names = [numbering.names([numbering.LentCard(**card) for card in row["gpus"]]) for row in found["nodes"]]
+            with_cards = [(*cells, cards) for cells, cards in zip(rows, names, strict=True)]
             table = text_formats.table(("node", "machine", "connected", "gpus"), with_cards)
         else:
             table = text_formats.table(("node", "machine", "connected"), rows)

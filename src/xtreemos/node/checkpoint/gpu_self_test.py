@@ -20,7 +20,7 @@ from typing import Any, Final
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.criu import bundle, fitness
-from xtreemos.foundation.gpus import NVIDIA, Card
+from xtreemos.foundation.gpus import NVIDIA, Card, cuda_variables, indexes
 from xtreemos.foundation.jobd import sandbox
 from xtreemos.foundation.linux.proctree import pids_below
 from xtreemos.foundation.paths import NodePaths
@@ -57,7 +57,7 @@ class _Test:
         python, prefix = os.path.realpath(sys.executable), os.path.realpath(sys.base_prefix)
         program = Path(__file__).with_name("gpu_self_test_program.py").read_text()
         spec = sandbox.with_devices(self._jobd.sandbox(job, (python, "-ISc", program)), probe.devices_of([card]))
-        spec = dataclasses.replace(spec, env=(*spec.env, ("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_DEVICE_ORDER", "PCI_BUS_ID")))
+        spec = dataclasses.replace(spec, env=(*spec.env, *cuda_variables(indexes(1)).items()))
         if not f"{prefix}/".startswith(tuple(f"{folder}/" for folder in spec.system.folders)):
             spec = dataclasses.replace(spec, work=(sandbox.Bind(prefix, writable=False),))
         place = self._jobd.write_bundle(job, spec)
@@ -131,9 +131,9 @@ class _Test:
 
     async def managed(self) -> str:
         """A checkpoint would ruin a process with managed memory, so the node must be able to recognise such a process."""
-        before = max(map(suspension.unified_bytes, self._pids()), default=0)
+        before = suspension.unified_bytes(self._pids())
         await self._ask("manage")
-        self.managed_bytes = max(map(suspension.unified_bytes, self._pids()), default=0)
+        self.managed_bytes = suspension.unified_bytes(self._pids())
         if self.managed_bytes <= before:
             raise OSError(f"managed memory does not show in the program's mappings, which have {before} bytes of /dev/{probe.UVM}")
         return f"managed memory is recognised: mappings of {self.managed_bytes} bytes in place of {before}"

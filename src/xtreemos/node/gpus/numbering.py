@@ -14,12 +14,10 @@ from typing import Annotated, Final
 import msgspec
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation.gpus import BY_ADDRESS, ORDER, VISIBLE, cuda_variables
 from xtreemos.node.gpus import lending
 from xtreemos.node.gpus.probe import Nvml
 
-VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
-ORDER: Final = "CUDA_DEVICE_ORDER"
-BY_ADDRESS: Final = "PCI_BUS_ID"
 _BY_UUID: Final = "name the cards by the UUIDs that `nvidia-smi -L` prints"
 
 
@@ -49,7 +47,7 @@ def variables(nvml: Nvml, uuids: Collection[str]) -> dict[str, str]:
     """Return the variables that keep a plain process to these cards. Numbers are preferred, because vLLM and DeepSpeed fail on UUIDs."""
     ordered = [card.uuid for card in sorted(nvml.cards, key=lambda card: card.slot)]
     words = [uuid if nvml.trouble else str(number) for number, uuid in enumerate(ordered) if uuid in uuids]
-    return {VISIBLE: ",".join(words), ORDER: BY_ADDRESS}
+    return cuda_variables(",".join(words))
 
 
 def _uuid_of(word: str, nvml: Nvml) -> str:

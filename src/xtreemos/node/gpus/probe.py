@@ -104,11 +104,17 @@ def ask_nvml() -> Nvml:
         return Nvml(trouble=f"NVML: {error}")
 
 
-def _text(path: Path) -> str:
+def sysfs_text(path: Path) -> str:
+    """Return the words of a driver's file, or "" if the file cannot be read."""
     try:
         return " ".join(path.read_text(errors="replace").split())
     except OSError:
-        return ""  # each driver has only some of these files
+        return ""  # each driver has only some of these files, and a card that is being reset refuses them
+
+
+def sysfs_number(path: Path) -> int | None:
+    """Return the number in a driver's file; None if the file has none, or a negative one."""
+    return int(text) if (text := sysfs_text(path)).isdecimal() else None
 
 
 def _render_nodes(root: Path) -> list[Path]:
@@ -116,7 +122,7 @@ def _render_nodes(root: Path) -> list[Path]:
 
 
 def _properties(path: Path) -> dict[str, int]:
-    return {name: int(value) for name, value in re.findall(r"(\w+) (\d+)", _text(path))}
+    return {name: int(value) for name, value in re.findall(r"(\w+) (\d+)", sysfs_text(path))}
 
 
 def _amd_topology(root: Path) -> dict[str, int]:
@@ -133,11 +139,7 @@ def _is_accelerator(device: Path, driver: str) -> bool:
     """Sysfs has no flag for integrated graphics. Intel's have a fixed PCI address, and AMD's report a northbridge voltage."""
     if driver in ("i915", "xe"):
         return not device.name.startswith("0000:00:02.")
-    return driver == "amdgpu" and "vddnb" not in map(_text, device.glob("hwmon/*/in1_label"))
-
-
-def _numa_of(device: Path) -> int | None:
-    return int(text) if (text := _text(device / "numa_node")).isdecimal() else None
+    return driver == "amdgpu" and "vddnb" not in map(sysfs_text, device.glob("hwmon/*/in1_label"))
 
 
 def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
@@ -147,18 +149,18 @@ def _card_of(node: Path, topology: Mapping[str, int]) -> Card | None:
         if node.name not in topology:
             return None
         return Card(f"amd-{device.name}", "amd", topology[node.name], "amdgpu", "amd partition", files)
-    vendor, size = _VENDORS.get(_text(device / "vendor"), "other"), _text(device / "mem_info_vram_total")
+    vendor, size = _VENDORS.get(sysfs_text(device / "vendor"), "other"), sysfs_text(device / "mem_info_vram_total")
     driver = (device / "driver").resolve().name
     return Card(
-        uuid=f"{vendor}-{_text(device / 'unique_id') or device.name}",
+        uuid=f"{vendor}-{sysfs_text(device / 'unique_id') or device.name}",
         vendor=vendor,
         memory_bytes=topology.get(node.name) or (int(size) if size.isdecimal() else 0),
         driver=driver,
-        model=_text(device / "product_name") or f"{vendor} {_text(device / 'device')}".strip(),
+        model=sysfs_text(device / "product_name") or f"{vendor} {sysfs_text(device / 'device')}".strip(),
         files=files,
-        has_display=any(_text(status) == "connected" for status in device.glob("drm/card*/card*-*/status")),
+        has_display=any(sysfs_text(status) == "connected" for status in device.glob("drm/card*/card*-*/status")),
         is_accelerator=_is_accelerator(device, driver),
-        numa=_numa_of(device),
+        numa=sysfs_number(device / "numa_node"),
     )
 
 
@@ -171,7 +173,7 @@ def find_cards(root: Path = ROOT) -> Inventory:
     cards, topology = [], _amd_topology(root)
     for one in sorted(nvml.cards, key=lambda one: one.slot):  # as CUDA numbers them in a job
         files = (f"nvidia{one.minor}", *([f"dri/{nodes[one.slot].name}"] if one.slot in nodes else []))
-        numa = _numa_of(root / "sys/bus/pci/devices" / one.slot)
+        numa = sysfs_number(root / "sys/bus/pci/devices" / one.slot / "numa_node")
         cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display, numa=numa))
     cards += [card for node in nodes.values() if (card := _card_of(node, topology)) and card.driver != NVIDIA]
     return Inventory(tuple(cards[:CARDS_MAX]), nvml, nvml_s)
@@ -179,7 +181,7 @@ def find_cards(root: Path = ROOT) -> Inventory:
 
 def fingerprint(root: Path = ROOT) -> object:
     """Return a value that changes when a card or NVIDIA's driver does. It is quick, and wakes no card."""
-    nodes = [node.name for node in _render_nodes(root)], _text(root / _TOPOLOGY / "generation_id")
+    nodes = [node.name for node in _render_nodes(root)], sysfs_text(root / _TOPOLOGY / "generation_id")
     if not any((root / sign).exists() for sign in _SIGNS):
         return nodes
     libraries = root / "etc/ld.so.cache"
@@ -187,7 +189,7 @@ def fingerprint(root: Path = ROOT) -> object:
     return (
         nodes,
         sorted(root.glob("dev/nvidia[0-9]*")),
-        _text(root / _SIGNS[1]),
+        sysfs_text(root / _SIGNS[1]),
         changed_ns,
         shutil.which(CHECKPOINT_TOOL, path=PROGRAMS),
     )

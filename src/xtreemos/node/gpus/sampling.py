@@ -23,6 +23,7 @@ from xtreemos.aem.status import ExitRecord
 from xtreemos.aem.usage_samples import UsageHistory
 from xtreemos.foundation.gpus import Card
 from xtreemos.node.component import Component
+from xtreemos.node.gpus.probe import ASK_S, sysfs_number, sysfs_text
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running_attempt import RunningAttempt
@@ -32,8 +33,6 @@ log = logging.getLogger(__name__)
 EVERY_S: Final = 2.0
 FRESH_S: Final = 5.0
 """An answer that takes longer is dropped, because its card may have gone to another job."""
-ANSWER_S: Final = 120.0
-"""A child that does not answer for this long is killed. NVML needs several seconds to initialise each card of a large server."""
 AGAIN_S: Final = 60.0
 """The pause after a child has failed."""
 _OF_NVML: Final = "GPU-"
@@ -42,9 +41,9 @@ Readings = Mapping[str, Reading]
 
 
 class NvmlReader:
-    """The child process that asks NVML."""
+    """The child process that asks NVML. A child that does not answer within `answer_s` is killed."""
 
-    def __init__(self, answer_s: float = ANSWER_S, again_s: float = AGAIN_S) -> None:
+    def __init__(self, answer_s: float = ASK_S, again_s: float = AGAIN_S) -> None:
         self._answer_s = answer_s
         self._again_s = again_s
         self._child: asyncio.subprocess.Process | None = None
@@ -102,26 +101,15 @@ class NvmlReader:
                 self._child.kill()
 
 
-def _text(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""  # not every card has the file, and a card that is being reset refuses it
-
-
-def _number(path: Path) -> int | None:
-    return int(text) if (text := _text(path)).isdecimal() else None
-
-
 def read_amd(card: Card, root: Path = Path("/")) -> Reading:
     """Read a card of the driver amdgpu. It blocks."""
     device = root / "sys/class/drm" / Path(card.files[0]).name / "device"
-    if _text(device / "current_compute_partition") not in ("", "SPX"):  # the files cover the partitions of other jobs, too
+    if sysfs_text(device / "current_compute_partition") not in ("", "SPX"):  # the files cover the partitions of other jobs, too
         return Reading()
     # Asking a sleeping card would wake it, or fail.
-    percent = 0 if _text(device / "power/runtime_status") == "suspended" else _number(device / "gpu_busy_percent")
+    percent = 0 if sysfs_text(device / "power/runtime_status") == "suspended" else sysfs_number(device / "gpu_busy_percent")
     busy = percent / 100 if percent is not None and percent <= 100 else None
-    return Reading(busy, _number(device / "mem_info_vram_used"), _number(device / "mem_info_vram_total"))
+    return Reading(busy, sysfs_number(device / "mem_info_vram_used"), sysfs_number(device / "mem_info_vram_total"))
 
 
 class CardReader:

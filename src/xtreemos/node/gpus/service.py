@@ -125,7 +125,7 @@ class Gpus(Component, JobHook):
         nvidia = [card.uuid for card in cards if card.vendor == gpus.NVIDIA and card.files[0].startswith("nvidia")]
         start.set_env({gpus.VARIABLE: ",".join(card.uuid for card in cards)})
         if nvidia:
-            start.set_env({"CUDA_VISIBLE_DEVICES": gpus.indexes(len(nvidia)), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"})
+            start.set_env(gpus.cuda_variables(gpus.indexes(len(nvidia))))
             start.set_env({"NCCL_MNNVL_ENABLE": "0"})  # NVLink between machines needs IMEX channels, which a sandbox lacks
             if trouble := await asyncio.to_thread(probe.load_uvm):
                 start.running.notes.append(f"CUDA may fail on node {self._node}: {trouble}")

@@ -61,8 +61,12 @@ def users_of_cards(pids: Iterable[int]) -> list[int]:
     return [pid for pid in pids if any(map(obstacles.GPU.match, obstacles.open_files([pid])))]
 
 
-def unified_bytes(pid: int) -> int:
-    """Return how much of the unified memory driver a process has mapped: a little for each context, and all managed memory."""
+def unified_bytes(pids: Iterable[int]) -> int:
+    """Return the most that one process has mapped of the unified memory driver: a little for each context, and all managed memory."""
+    return max(map(_unified_bytes_of, pids), default=0)
+
+
+def _unified_bytes_of(pid: int) -> int:
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
         areas = re.findall(rf"^(\w+)-(\w+) .* /dev/{UVM}$", Path(f"/proc/{pid}/maps").read_text(errors="replace"), re.MULTILINE)
         return sum(int(end, 16) - int(start, 16) for start, end in areas)

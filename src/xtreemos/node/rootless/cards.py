@@ -6,12 +6,11 @@ import dataclasses
 import functools
 from collections.abc import Mapping
 
-from xtreemos.foundation.gpus import CHOOSING
+from xtreemos.foundation.gpus import CHOOSING, VISIBLE
 from xtreemos.foundation.jobd.sandbox import SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.gpus import lending, numbering
-from xtreemos.node.gpus.numbering import VISIBLE
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger

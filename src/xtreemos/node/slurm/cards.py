@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from xtreemos.node.gpus.numbering import VISIBLE, numbers
+from xtreemos.foundation.gpus import VISIBLE
+from xtreemos.node.gpus.numbering import numbers
 from xtreemos.node.gpus.probe import Nvml
 
 

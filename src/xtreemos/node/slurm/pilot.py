@@ -19,11 +19,12 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.fabric import gateway
+from xtreemos.foundation.gpus import VISIBLE
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.names import pilot_label
 from xtreemos.node.folders import store as folders
-from xtreemos.node.gpus import numbering, probe
+from xtreemos.node.gpus import probe
 from xtreemos.node.pools.supply import Report
 from xtreemos.node.rootless import life
 from xtreemos.node.rootless_config import Cluster, Role
@@ -58,9 +59,7 @@ def _cards() -> dict[str, int]:
     if not os.environ.get("SLURM_JOB_GPUS"):
         return {}
     found = cards.allotted(os.environ, nvml := probe.ask_nvml())
-    log.info(
-        "the pilot lends these GPUs: %s", ", ".join(found) or f"none; {nvml.trouble or f'{numbering.VISIBLE} names no whole card'}"
-    )
+    log.info("the pilot lends these GPUs: %s", ", ".join(found) or f"none; {nvml.trouble or f'{VISIBLE} names no whole card'}")
     return found
 
 

@@ -110,10 +110,7 @@ class CardStates(JobHook):
             return "holds a GPU, and is stopped"
         if self._has_failed(running, SAVE_FAILED):
             return f"holds a GPU, and checkpoints of it have ended {FAILURES_MAX} earlier attempts on this node"
-        mapped_bytes, least_bytes = (
-            max(map(suspension.unified_bytes, self._pids(running)), default=0),
-            self._gpus.managed_bytes(card),
-        )
+        mapped_bytes, least_bytes = suspension.unified_bytes(self._pids(running)), self._gpus.managed_bytes(card)
         if mapped_bytes >= least_bytes:
             sizes = f"it maps {mapped_bytes >> 20} MiB of unified memory, and {least_bytes >> 20} MiB or more count as that"
             return f"uses managed memory of its GPU, which NVIDIA's driver cannot save ({sizes})"
