@@ -59,8 +59,8 @@ from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.files.timeouts import FileTimeouts
 from xtreemos.node.folders.service import OwnerFolders
-from xtreemos.node.gpus.sampling import CardSampler
 from xtreemos.node.gpus.service import Gpus
+from xtreemos.node.gpus.utilization import CardSampler
 from xtreemos.node.health.script import HealthScript
 from xtreemos.node.health.service import Health
 from xtreemos.node.images.jobs import Images

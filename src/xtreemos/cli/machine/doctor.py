@@ -28,7 +28,7 @@ from xtreemos.foundation.util.formats import NewerFormat
 from xtreemos.node import ownerfiles
 from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
 from xtreemos.node.gpus import doctor as gpu_doctor
-from xtreemos.node.gpus import tested
+from xtreemos.node.gpus import self_test_results
 from xtreemos.node.gpus.lending import AUTO, NONE
 from xtreemos.node.network import address_ranges
 from xtreemos.node.rdma import devices as rdma
@@ -122,7 +122,7 @@ def _of_link(config: NodeConfig | None) -> list[Check]:
 
 
 def _of_devices(config: NodeConfig | None) -> list[Check]:
-    of_gpus = gpu_doctor.examine(config.gpus if config else AUTO, tested.read(node_paths()))
+    of_gpus = gpu_doctor.examine(config.gpus if config else AUTO, self_test_results.read(node_paths()))
     rows = [*of_gpus, *rdma.examine(config.rdma if config else NONE)]
     return [*rows, *try_containers()] if config and config.containers else rows
 

@@ -56,12 +56,12 @@ def up(
 ) -> None:
     """Start your personal grid and log in to it. The first call founds it."""
     with _own_grid() as places:
-        from xtreemos.node.gpus import numbering
+        from xtreemos.node.gpus import device_order
         from xtreemos.node.personal import grid
 
         record = grid.up(places, nodes, new_ports=new_ports, gpus=gpus)
         if record.gpus:
-            print(f"jobs can book these GPUs of this machine: {numbering.names(record.gpus)}")
+            print(f"jobs can book these GPUs of this machine: {device_order.names(record.gpus)}")
         print(f"your grid is up, and you are logged in as {record.user}@personal; try: xos run -- hostname")
 
 
@@ -88,13 +88,13 @@ def add(
 def status(as_json: Json = False) -> None:
     """Show whether your personal grid is up, and which of its nodes are connected."""
     with _own_grid() as places:
-        from xtreemos.node.gpus import numbering
+        from xtreemos.node.gpus import device_order
         from xtreemos.node.personal import grid
 
         found = grid.status(places)
         rows = [(row["node"], row["ssh"] or "this one", "yes" if row["connected"] else "no") for row in found["nodes"]]
         if any(row["gpus"] for row in found["nodes"]):
-            names = [numbering.names([numbering.LentCard(**card) for card in row["gpus"]]) for row in found["nodes"]]
+            names = [device_order.names([device_order.LentCard(**card) for card in row["gpus"]]) for row in found["nodes"]]
             with_cards = [(*cells, cards) for cells, cards in zip(rows, names, strict=True)]
             table = text_formats.table(("node", "machine", "connected", "gpus"), with_cards)
         else:

@@ -20,7 +20,7 @@ from xtreemos.foundation.linux.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.util.checks import Check, ok
 from xtreemos.node import daemons, start
 from xtreemos.node.config import is_node
-from xtreemos.node.rootless import lending, life, trial
+from xtreemos.node.rootless import gpu_choice, life, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, check_folder, own_paths
 from xtreemos.node.rootless_config import Rootless
 from xtreemos.node.slurm.exchange import Exchange
@@ -48,9 +48,9 @@ def join(token: str, label: str, address: str, given: Mapping[str, Any]) -> None
 def up(given: Mapping[str, Any]) -> None:
     """Start or restart the node."""
     _refuse_others(given, "restart", "gpus", *(["grid_name"] if given["grid_name"] == "grid" else []))
-    has_changed = given["gpus"] is not None and lending.store(own_paths(), lending.choose(given["gpus"]))
+    has_changed = given["gpus"] is not None and gpu_choice.store(own_paths(), gpu_choice.choose(given["gpus"]))
     print(f"node {life.up(own_paths(), restart=given['restart'] or has_changed)['node']} is up")
-    if notice := lending.wait_lent(own_paths()):
+    if notice := gpu_choice.wait_lent(own_paths()):
         say(notice)
 
 

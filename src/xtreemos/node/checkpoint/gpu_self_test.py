@@ -1,6 +1,6 @@
 """`xos doctor --gpu-checkpoints`: saves and restores a small CUDA program in a trial sandbox, by the steps that a job would take.
 
-A node offers checkpoints of GPU jobs only if this has passed for every kind of card that it lends (`node/gpus/tested.py`).
+A node offers checkpoints of GPU jobs only if this has passed for every kind of card that it lends (`node/gpus/self_test_results.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.util.checks import Check, ok
 from xtreemos.names import LAST_GRID_UID
 from xtreemos.node import trial
-from xtreemos.node.gpus import probe, suspension, tested
+from xtreemos.node.gpus import probe, self_test_results, suspension
 from xtreemos.node.gpus.suspension import Suspension
 
 DRIVER_LEAST: Final = 580
@@ -193,7 +193,7 @@ def _test_kind(paths: NodePaths, cards: Sequence[Card]) -> list[Check]:
         except (XosError, OSError) as error:
             rows, managed_bytes = [Check("start", "fail", str(error), _COST, "see `xos doctor`")], None
     if rows[0].name != "start" or rows[0].state == "ok":  # a card that its owner has filled disproves no earlier test
-        tested.note(paths, free[0], managed_bytes)
+        self_test_results.note(paths, free[0], managed_bytes)
     return rows
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from xtreemos.aem.scheduling.model import memory_text
 from xtreemos.foundation.gpus import Card
 from xtreemos.foundation.util.checks import Check, ok
-from xtreemos.node.gpus import driver, lending, probe, tested
+from xtreemos.node.gpus import driver, lending, probe, self_test_results
 
 
 def _of_card(card: Card, *, is_lent: bool) -> Check:
@@ -38,12 +38,20 @@ def _of_self_test(lent: list[Card], passed: Collection[str]) -> list[Check]:
         return []
     if untested := sorted({card.kind for card in lent}.difference(passed)):
         cost = "jobs with a GPU and checkpoints do not run here"
-        return [Check("gpu checkpoints", "warn", f"the self-test has not passed for {untested[0]}", cost, f"sudo {tested.COMMAND}")]
+        return [
+            Check(
+                "gpu checkpoints",
+                "warn",
+                f"the self-test has not passed for {untested[0]}",
+                cost,
+                f"sudo {self_test_results.COMMAND}",
+            )
+        ]
     return [ok("gpu checkpoints", "the self-test has passed for all lent cards")]
 
 
 def examine(choice: str, passed: Collection[str] = ()) -> list[Check]:
-    """Look at the cards as xosd does. `choice`: the owner's setting `gpus`. `passed`: see `tested.read`."""
+    """Look at the cards as xosd does. `choice`: the owner's setting `gpus`. `passed`: see `self_test_results.read`."""
     with probe.announced():
         found = probe.find_cards()
     lent = lending.lent(found.cards, choice)

@@ -16,7 +16,7 @@ from xtreemos.foundation.jobd.sandbox import Bind, SandboxSpec, with_devices
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
-from xtreemos.node.gpus import driver, lending, linking, probe, tested
+from xtreemos.node.gpus import driver, lending, linking, probe, self_test_results
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.refusals import NodeFull
@@ -102,7 +102,7 @@ class Gpus(Component, JobHook):
                     self._seen = seen
                 cards = self._inventory.cards
                 self._lent = lending.lent(cards, usable_settings(self._paths).gpus) if cards else []
-                self._tested = tested.read(self._paths) if cards else {}
+                self._tested = self_test_results.read(self._paths) if cards else {}
             except (OSError, XosError) as error:
                 log.warning("cannot tell which GPUs are lent: %s", error)
 

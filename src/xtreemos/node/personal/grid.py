@@ -16,7 +16,7 @@ from xtreemos.node.gpus import probe
 from xtreemos.node.personal import core, hosts, member
 from xtreemos.node.personal.state import VO, Host, Places, Record, are_free, free_port, label_for
 from xtreemos.node.renewing import renew, stop_service
-from xtreemos.node.rootless import lending, life
+from xtreemos.node.rootless import gpu_choice, life
 from xtreemos.node.rootless.settings import has_own_node, own_paths
 from xtreemos.node.vo.joining import say
 from xtreemos.vo.records.grid_file import load_grid
@@ -32,7 +32,7 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False, gpu
     life.check_system()
     core.check_session(places)
     places.check()
-    cards = None if gpus is None else lending.choose(gpus)
+    cards = None if gpus is None else gpu_choice.choose(gpus)
     if not places.record.exists() and (others := places.others()):
         say(others)
     places.create()
@@ -60,7 +60,7 @@ def up(places: Places, nodes: int | None = None, *, new_ports: bool = False, gpu
                 say(f"{host.destination} is not connected, and is tried again every {hosts.RECONNECT_S} s: {why}")
             elif not was_running and (notice := hosts.protect(host)):
                 say(notice)
-    if notice := lending.wait_lent(places.node(0)):  # without the lock: a slow driver must not block other commands
+    if notice := gpu_choice.wait_lent(places.node(0)):  # without the lock: a slow driver must not block other commands
         say(notice)
     return record
 

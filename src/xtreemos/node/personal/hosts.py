@@ -20,7 +20,7 @@ from xtreemos import __version__
 from xtreemos.errors import Unreachable, UsageError
 from xtreemos.foundation.paths import PERSONAL_VARIABLE
 from xtreemos.foundation.tools import ToolMissing, ending_with_us
-from xtreemos.node.gpus.numbering import LentCard
+from xtreemos.node.gpus.device_order import LentCard
 from xtreemos.node.personal import member, software
 from xtreemos.node.personal.state import LOOPBACK, Host, Places
 from xtreemos.transfer.wire import shown
@@ -175,7 +175,7 @@ def lend(host: Host, choice: str) -> Host:
 
 
 def wait_lent(host: Host) -> str:
-    """As `lending.wait_lent`, for the machine's node. Raises Unreachable."""
+    """As `gpu_choice.wait_lent`, for the machine's node. Raises Unreachable."""
     notice = _run(host.destination, f"echo; printf =; {_member(host, 'lent')}").removeprefix("=")
     return notice and f"{host.destination}: {notice}"
 

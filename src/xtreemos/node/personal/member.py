@@ -19,10 +19,10 @@ from xtreemos.foundation import batchfiles
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import is_node
 from xtreemos.node.detached import stop_mark
-from xtreemos.node.gpus.numbering import LentCard
+from xtreemos.node.gpus.device_order import LentCard
 from xtreemos.node.personal.state import LOOPBACK, VO
 from xtreemos.node.renewing import renew
-from xtreemos.node.rootless import lending, life, logout
+from xtreemos.node.rootless import gpu_choice, life, logout
 from xtreemos.node.rootless.settings import kept_output
 from xtreemos.node.rootless_config import Rootless
 from xtreemos.node.supervisor.startup import Startup
@@ -63,14 +63,14 @@ def follow(paths: NodePaths, port: int) -> None:
 
 def lend(paths: NodePaths, cards: Sequence[LentCard], *, hides_gpus: bool = False) -> None:
     """Give the node these GPUs. If it runs with others, its xosd is replaced, and its jobs keep the cards that they have."""
-    if lending.store(paths, cards, hides_gpus=hides_gpus):
+    if gpu_choice.store(paths, cards, hides_gpus=hides_gpus):
         life.up(paths, restart=True)
 
 
 def _lend_chosen(paths: NodePaths, choice: str) -> None:
     """Print the cards as JSON. The remedy of a refusal goes into its message, which is all that `main` prints."""
     try:
-        cards = lending.choose(choice)
+        cards = gpu_choice.choose(choice)
     except UsageError as error:
         raise UsageError(error.line()) from error
     lend(paths, cards)
@@ -131,7 +131,7 @@ def main(verb: str, folder: str, word: str = "") -> None:
         "serve": lambda one: _serve(one, int(word)),
         "protect": lambda _one: sys.stdout.write(logout.protect().notice),
         "lend": lambda one: _lend_chosen(one, word),
-        "lent": lambda one: sys.stdout.write(lending.wait_lent(one)),
+        "lent": lambda one: sys.stdout.write(gpu_choice.wait_lent(one)),
         "down": down,
         "keep": _keep,
         "remove": remove,

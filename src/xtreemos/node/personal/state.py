@@ -21,7 +21,7 @@ from xtreemos.foundation.paths import PERSONAL_VARIABLE, PERSONAL_VO, NodePaths,
 from xtreemos.foundation.util import formats
 from xtreemos.foundation.util.atomic_files import write_atomically
 from xtreemos.names import BadName, check_user, personal_node
-from xtreemos.node.gpus.numbering import LentCard
+from xtreemos.node.gpus.device_order import LentCard
 from xtreemos.node.rootless.logout import account_name
 from xtreemos.node.rootless.settings import TRIAL_PREFIX, check_folder, make_folder
 

@@ -10,7 +10,7 @@ from xtreemos.foundation.gpus import CHOOSING, VISIBLE
 from xtreemos.foundation.jobd.sandbox import SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
-from xtreemos.node.gpus import lending, numbering
+from xtreemos.node.gpus import device_order, lending
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
@@ -49,7 +49,7 @@ class CardVariables(JobHook):
             start.set_env(without_booking(spec.env, is_lending=is_lending, is_pilot=settings.slurm is not None))
             return
         assert self._gpus is not None
-        booked = numbering.variables(self._gpus.nvml, start.running.cards)
+        booked = device_order.variables(self._gpus.nvml, start.running.cards)
         if replaced := [
             f"{name}={value}" for name, value in booked.items() if name in spec.env_named and spec.env.get(name) != value
         ]:

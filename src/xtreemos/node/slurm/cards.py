@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from xtreemos.foundation.gpus import VISIBLE
-from xtreemos.node.gpus.numbering import numbers
+from xtreemos.node.gpus.device_order import numbers
 from xtreemos.node.gpus.probe import Nvml
 
 

@@ -24,7 +24,7 @@ from xtreemos.foundation.gpus import Card
 from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_NODE_MEMORY
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.node.checkpoint.image.model import CannotMove
-from xtreemos.node.gpus import suspension, tested
+from xtreemos.node.gpus import self_test_results, suspension
 from xtreemos.node.gpus.service import Gpus
 from xtreemos.node.gpus.suspension import Suspension
 from xtreemos.node.jobs import eviction
@@ -68,7 +68,7 @@ class CardStates(JobHook):
     def trouble(self) -> str:
         """Why this node neither saves nor restores GPU state; "" if it does."""
         if not self._gpus.is_tested:
-            return f"its GPUs have not passed `{tested.COMMAND}`"
+            return f"its GPUs have not passed `{self_test_results.COMMAND}`"
         return "" if self._jobs.jobd_executes else "its jobd is of an earlier version until the node is started anew"
 
     def _suspension(self, running: RunningAttempt) -> Suspension:

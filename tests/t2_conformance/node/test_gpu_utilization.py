@@ -11,7 +11,7 @@ import pytest
 from xtreemos.aem.gpu_use import Reading
 from xtreemos.foundation.gpus import Card
 from xtreemos.lab import gpus as stand_ins
-from xtreemos.node.gpus.sampling import CardReader, NvmlReader, read_amd
+from xtreemos.node.gpus.utilization import CardReader, NvmlReader, read_amd
 
 M = 1 << 20
 AMD = Card("amd-9f", "amd", 64 * M, "amdgpu", "MI210", ("dri/renderD999",))

@@ -6,7 +6,7 @@ from xtreemos.aem.agent.runs.submission.description import environment
 from xtreemos.aem.jobspec import carried_env
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import BY_ADDRESS, ORDER, VISIBLE
-from xtreemos.node.gpus import numbering, probe
+from xtreemos.node.gpus import device_order, probe
 from xtreemos.node.rootless.cards import without_booking
 from xtreemos.node.slurm.cards import allotted
 
@@ -38,7 +38,7 @@ WITH_MIG = machine("A100", "A100", trouble="NVIDIA's card 0 is in MIG mode")
     ],
 )
 def test_the_named_cards_are_lent(choice, nvml, env, names):
-    assert numbering.names(numbering.chosen(choice, nvml, env)) == names
+    assert device_order.names(device_order.chosen(choice, nvml, env)) == names
 
 
 @pytest.mark.parametrize(
@@ -59,12 +59,12 @@ def test_the_named_cards_are_lent(choice, nvml, env, names):
 )
 def test_a_choice_that_could_mean_other_cards_is_refused(choice, nvml, env, why):
     with pytest.raises(UsageError, match=why):
-        numbering.chosen(choice, nvml, env)
+        device_order.chosen(choice, nvml, env)
 
 
 def test_a_job_gets_the_machines_numbers_and_uuids_where_those_are_unknown():
-    assert numbering.variables(MIXED, {"GPU-cccc", "GPU-bbbb"}) == {VISIBLE: "1,2", ORDER: BY_ADDRESS}
-    assert numbering.variables(WITH_MIG, {"GPU-bbbb"})[VISIBLE] == "GPU-bbbb"
+    assert device_order.variables(MIXED, {"GPU-cccc", "GPU-bbbb"}) == {VISIBLE: "1,2", ORDER: BY_ADDRESS}
+    assert device_order.variables(WITH_MIG, {"GPU-bbbb"})[VISIBLE] == "GPU-bbbb"
 
 
 def test_a_pilot_lends_what_slurm_names_unless_the_numbers_are_unknown():

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from xtreemos.errors import UsageError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import save_node
-from xtreemos.node.gpus import lending, numbering, probe
-from xtreemos.node.gpus.numbering import LentCard
+from xtreemos.node.gpus import device_order, lending, probe
+from xtreemos.node.gpus.device_order import LentCard
 from xtreemos.node.rootless import life
 from xtreemos.node.supervisor.startup import Startup
 from xtreemos.node.vo.joining import say
@@ -26,7 +26,7 @@ def choose(choice: str) -> tuple[LentCard, ...]:
         found = probe.find_cards()
     if found.is_slow:
         say(f"NVIDIA's driver took {found.nvml_s:.0f} s to answer; ask the machine's administrator to {probe.PERSISTENCE}")
-    return numbering.chosen(choice, found.nvml, os.environ)
+    return device_order.chosen(choice, found.nvml, os.environ)
 
 
 def store(paths: NodePaths, cards: Sequence[LentCard], *, hides_gpus: bool = False) -> bool:
