@@ -68,8 +68,8 @@ class CardStates(JobHook):
     def trouble(self) -> str:
         """Why this node neither saves nor restores GPU state; "" if it does."""
         if not self._gpus.is_tested:
-            return f"its GPUs have not passed `{self_test_results.COMMAND}`"
-        return "" if self._jobs.jobd_executes else "its jobd is of an earlier version until the node is started anew"
+            return f"the node's GPUs have not passed `{self_test_results.COMMAND}`"
+        return "" if self._jobs.jobd_executes else "the node runs an earlier version of jobd until it is restarted"
 
     def _suspension(self, running: RunningAttempt) -> Suspension:
         async def execute(params: dict[str, Any]) -> Any:
@@ -102,8 +102,10 @@ class CardStates(JobHook):
         card = self.card_of(running)
         if len(running.cards) > 1 or running.part:
             return "holds a GPU, and only a job with a single GPU can be saved"
-        if running.keep_s is None or is_optional or running.into:
-            return "holds a GPU, and has no periodic checkpoints; see --checkpoint-every"
+        if running.keep_s is None or running.into:
+            return "holds a GPU, which is saved only if the job was submitted with --checkpoint-every"
+        if is_optional:
+            return "holds a GPU, so it is not moved for an optional reason such as load balancing"
         if self.trouble or card is None:
             return f"holds a GPU of node {self._jobs.node}, but {self.trouble or 'that card does not answer'}"
         if running.is_frozen or running.state == "stopped":
@@ -112,7 +114,7 @@ class CardStates(JobHook):
             return f"holds a GPU, and checkpoints of it have ended {FAILURES_MAX} earlier attempts on this node"
         mapped_bytes, least_bytes = suspension.unified_bytes(self._pids(running)), self._gpus.managed_bytes(card)
         if mapped_bytes >= least_bytes:
-            sizes = f"it maps {mapped_bytes >> 20} MiB of unified memory, and {least_bytes >> 20} MiB or more count as that"
+            sizes = f"it maps {mapped_bytes >> 20} MiB of unified memory; a job without managed memory maps less than {least_bytes >> 20} MiB"
             return f"uses managed memory of its GPU, which NVIDIA's driver cannot save ({sizes})"
         return ""
 
@@ -160,7 +162,7 @@ class CardStates(JobHook):
     def book(self, running: RunningAttempt, kind: str) -> None:
         """Give a starting job a card of the kind on which it was saved. Raises CannotRestore, or NodeFull if all such are booked."""
         if self.trouble:
-            raise CannotRestore(f"the job has a GPU, but on that node {self.trouble}", is_lasting=not self._gpus.is_tested)
+            raise CannotRestore(f"the job has a GPU, but {self.trouble}", is_lasting=not self._gpus.is_tested)
         if self._has_failed(running, RESTORE_FAILED):
             raise CannotRestore(f"its GPU has failed {FAILURES_MAX} times to restore the job", is_lasting=True)
         if len(running.cards) != 1 or not self._gpus.lends(kind):
