@@ -290,7 +290,10 @@ def check_chain(grid: Grid, node: str) -> None:
 
 def check_personal_grid(grid: Grid) -> None:
     """The grid has its member, ports and node, the old job with its output, and the held job. It runs a new job."""
-    assert json.loads(as_account(grid, "xos personal status --json")) == json.loads(as_account(grid, "cat status.json"))
+    kept = json.loads(as_account(grid, "cat status.json"))
+    kept["nodes"] = [{"gpus": []} | node for node in kept["nodes"]]  # a grid of release 0.5 lends no GPU after the upgrade
+    today = json.loads(as_account(grid, "xos personal status --json"))
+    assert today == kept, today
     rows = {row["job"]: row for row in json.loads(as_account(grid, "xos ps -a --json"))}
     ended, held = as_account(grid, "cat ended held").split()
     assert (rows[ended]["exit"]["code"], rows[held]["state"], rows[held]["held"]) == (3, "queued", True)
