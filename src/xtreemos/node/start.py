@@ -47,6 +47,7 @@ from xtreemos.node.ssh.sshd import hang_up_all
 from xtreemos.node.succession import successors_loaded
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.supervisor.startup import Startup
+from xtreemos.node.tree import agents
 from xtreemos.node.vo import archive, head_files, known_vos
 from xtreemos.node.vo.joining import Place, say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
@@ -295,6 +296,8 @@ def _stop(paths: NodePaths, *, has_console: bool, until_s: float | None) -> None
     hang_up_all(paths)
     address_ranges.end(paths)
     scratch.remove_all(paths)
+    if unit.is_booted() and unit.is_stopping():  # an agent of jobs that has started during the stop is in the unit's control group
+        agents.end_all(paths, config.name, config.vos)
 
 
 def guess_address() -> str:

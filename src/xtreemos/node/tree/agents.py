@@ -10,7 +10,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +26,32 @@ from xtreemos.node.renewing import end_process
 from xtreemos.node.ssh.scope import job_agent_scope
 
 MODULE = "xtreemos.aem.agent.jobsagent"
+SOCKETS = "agents"
 END_S = 5.0
 
 Asked = Callable[[Account, rpc.ServerCall], Awaitable[Any]]
+
+
+def _pids(paths: NodePaths, node: str, vos: Iterable[str], uids: Container[int]) -> list[int]:
+    """The uid alone does not identify an agent, because a mapped account also has the local person's processes."""
+    endings, found = tuple(os.fsencode(f"{MODULE}\0{paths.dir}\0{vo}\0{node}\0") for vo in vos), []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            if process.stat().st_uid in uids and (process / "cmdline").read_bytes().endswith(endings):
+                found.append(int(process.name))
+    return found
+
+
+def _end(pids: Iterable[int]) -> None:
+    """An agent that has lost xosd exits by itself. Wait for that, and kill those that are left after END_S."""
+    until_s = time.monotonic() + END_S
+    for pid in [pid for pid in pids if not end_process(pid, 0, max(0.0, until_s - time.monotonic()))]:
+        end_process(pid, signal.SIGKILL, END_S)
+
+
+def end_all(paths: NodePaths, node: str, vos: Iterable[str]) -> None:
+    """End the agents of a node whose xosd has stopped. Blocks."""
+    _end(_pids(paths, node, vos, {int(path.stem) for path in (paths.run / SOCKETS).glob("*.sock")}))
 
 
 class Agents:
@@ -41,7 +65,7 @@ class Agents:
         self._turn = asyncio.Lock()
 
     def _socket(self, account: Account) -> Path:
-        return self._paths.run / "agents" / f"{account.uid}.sock"
+        return self._paths.run / SOCKETS / f"{account.uid}.sock"
 
     async def find(self, account: Account) -> rpc.Peer | None:
         """Return the connection to a user's agent, None if there is none."""
@@ -62,24 +86,13 @@ class Agents:
             return await self._connect(account)
 
     async def end(self, account: Account) -> None:
-        """End the agent of an account without jobs. An agent that has lost xosd exits by itself; it is killed after END_S."""
+        """End the agent of an account without jobs."""
         async with self._turn:
             self._socket(account).unlink(missing_ok=True)
             if (peer := self._peers.pop(account, None)) is not None:
                 peer.close()
-            pids = await asyncio.to_thread(self._pids, account)
-        for pid in pids:
-            if not await asyncio.to_thread(end_process, pid, 0, END_S):
-                await asyncio.to_thread(end_process, pid, signal.SIGKILL, END_S)
-
-    def _pids(self, account: Account) -> list[int]:
-        """The uid alone does not identify an agent, because a mapped account also has the local person's processes."""
-        words, found = os.fsencode(f"{MODULE}\0{self._paths.dir}\0{account.vo}\0{self._node}\0"), []
-        for process in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-                if process.stat().st_uid == account.uid and (process / "cmdline").read_bytes().endswith(words):
-                    found.append(int(process.name))
-        return found
+            pids = await asyncio.to_thread(_pids, self._paths, self._node, [account.vo], {account.uid})
+        await asyncio.to_thread(_end, pids)
 
     async def _connect(self, account: Account) -> rpc.Peer:
         peer = self._peers.pop(account, None)
