@@ -296,7 +296,7 @@ def _stop(paths: NodePaths, *, has_console: bool, until_s: float | None) -> None
     hang_up_all(paths)
     address_ranges.end(paths)
     scratch.remove_all(paths)
-    if unit.is_booted() and unit.is_stopping():  # an agent of jobs that has started during the stop is in the unit's control group
+    if unit.is_stopping():  # an agent of jobs that has started during the stop is in the unit's control group
         agents.end_all(paths, config.name, config.vos)
 
 

@@ -33,6 +33,6 @@ def job_agent_scope(description: str) -> list[str]:
 
     While that unit stops, systemd refuses or delays such a scope. The agent then stays in the group of the daemons. Blocks.
     """
-    if unit.is_booted() and unit.is_stopping():
+    if unit.is_stopping():
         return [*KILLED_FIRST]
     return member_scope(description, f"--property=Before={unit.UNIT}")

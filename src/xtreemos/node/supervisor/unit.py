@@ -47,6 +47,8 @@ def is_booted() -> bool:
 
 def is_stopping() -> bool:
     """Tell whether systemd is stopping the node's unit, as at poweroff. Blocks."""
+    if not is_booted():
+        return False
     return subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, check=False).stdout.strip() == b"deactivating"
 
 
