@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -21,6 +22,7 @@ from xtreemos.xtreemfs.osd import disks, table_repair
 from xtreemos.xtreemfs.osd.disks import Disks
 from xtreemos.xtreemfs.protocol import messages as p
 from xtreemos.xtreemfs.protocol.health import FileCounts
+from xtreemos.xtreemfs.protocol.replicas import Judged
 
 pytestmark = [
     pytest.mark.integrity,
@@ -112,6 +114,25 @@ def test_sums_that_a_power_cut_has_left_alone_are_no_damage_while_the_table_is_s
         assert await osds.file(since=(since - SKEW_S,)).read(0, 9) == bytes(9)
         assert await scrub(osds) == {"files": 0}
         assert not (tmp_path / "n1/d0" / DAMAGE_NOTE).exists()
+
+    with_osds(tmp_path, use)
+
+
+def test_a_new_store_refuses_a_write_only_when_the_mrc_can_issue_a_capability_for_that_store(tmp_path):
+    """The writer asks for one new capability, and gives its bytes up after a second refusal."""
+
+    async def use(osds):
+        record = osds.servers["n1"].record()
+        file = osds.file(since=(record.since - SKEW_S - 1,))
+        write = asyncio.ensure_future(file.write(0, DATA))
+        await raw(osds, "osd.judged", Judged("n1", record.boot, record.since - 1))
+        for _round_trip in range(3):
+            assert await error_of(file) == LOST
+        assert not write.done()
+        await raw(osds, "osd.judged", Judged("n1", record.boot, record.since))
+        with pytest.raises(FsError) as caught:
+            await asyncio.wait_for(write, 10)
+        assert caught.value.errno == LOST
 
     with_osds(tmp_path, use)
 

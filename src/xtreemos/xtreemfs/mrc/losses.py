@@ -164,9 +164,10 @@ class Losses:
                 self._tasks.start(self._tell(osd, life), f"telling {osd} what is known")
 
     async def _tell(self, osd: str, life: _Life) -> None:
+        boot, _verdicts_since, since = life
         try:
             await self._core.leasing.ordered(None)  # what was struck out is on the disk first
-            await self._osds.judged(osd, self._core.group, life[0])
+            await self._osds.judged(osd, self._core.group, boot, since)
         except XosError as error:
             if isinstance(error, RemoteError) and error.code == NoSuchMethod.code:  # of an earlier version: it holds no copy back
                 self._judged[osd] = life

@@ -79,9 +79,9 @@ class Osds:
         asked = (self._call(osd, "osd.fence", OsdFence(ino, 0, (at,), sure=True)) for at, osd in enumerate(layout.replicas[0].osds))
         return tuple([calls.answer_of(found, OsdWritten) for (found,) in await asyncio.gather(*asked)])
 
-    async def judged(self, osd: str, mrc: str, boot: str) -> None:
-        """Tell an OSD that `mrc` (as capabilities name it) knows what it lost before this boot. XosError."""
-        await self._call(osd, "osd.judged", Judged(mrc, boot))
+    async def judged(self, osd: str, mrc: str, boot: str, since: int) -> None:
+        """Tell an OSD that `mrc` (as capabilities name it) knows what it lost before this boot, and knows the store `since`. XosError."""
+        await self._call(osd, "osd.judged", Judged(mrc, boot, since))
 
     async def old_blocks(self, osd: str) -> dict[int, int]:
         """Return, by volume, the bytes of overwritten blocks that an OSD keeps for snapshots. XosError."""

@@ -55,14 +55,17 @@ class Judged:
 
     def note(self, mrc: str, boot: str, now_s: int) -> None:
         """An MRC knows what was lost before this boot."""
-        self._heard[mrc].set()
         self._look(now_s)
         if boot == self._boot.name and mrc not in self._told.mrcs:
             self._told.mrcs.append(mrc)
             self._write()
 
-    async def wait_heard(self, mrc: str, within_s: float) -> None:
-        """Wait until this process has heard from an MRC, which then knows this store's identity; at most `within_s`."""
+    def note_store_known(self, mrc: str) -> None:
+        """An MRC knows this store's identity, so its new capabilities fit the store."""
+        self._heard[mrc].set()
+
+    async def wait_store_known(self, mrc: str, within_s: float) -> None:
+        """Wait until this process has heard that an MRC knows this store's identity; at most `within_s`."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._heard[mrc].wait(), max(0.0, within_s))
 

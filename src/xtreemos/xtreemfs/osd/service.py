@@ -304,7 +304,7 @@ class Service:
             )
         except FsError as error:
             if error.errno == LOST:  # the writer asks for one new capability, which must already be for this store
-                await self._judged.wait_heard(capability.mrc, min(NEW_STORE_S, self._since + NEW_STORE_S - time.time()))
+                await self._judged.wait_store_known(capability.mrc, min(NEW_STORE_S, self._since + NEW_STORE_S - time.time()))
             raise
         finally:
             self._on_change(key, (*reach, *spoilt))
@@ -563,6 +563,8 @@ class Service:
         if not self._single and (record is None or record.node != self._node_of(call.caller)):  # it may just have taken over
             raise SignerUnknown(f"{call.caller} is not known here to serve the names of {message.mrc[:64]}", "try again soon")
         self._judged.note(message.mrc, message.boot, int(self._now()))
+        if message.since in {0, self._since}:  # a retry that was meant for the former store can arrive before the MRC has our record
+            self._judged.note_store_known(message.mrc)
 
     def check_copy_order(self, caller: Caller, ino: int, rights: Rights) -> None:
         """As `only_mrc`. A head's order must also read from that very file, and not by rights that its own OSD was once shown."""

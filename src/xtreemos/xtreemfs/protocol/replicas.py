@@ -73,6 +73,8 @@ class Judged(Message, frozen=True, array_like=True):
 
     mrc: str
     boot: str
+    since: int = 0
+    """The OSD's store as the MRC knows it (`OsdRecord.since`), which may be a former one. 0: the MRC's version does not say."""
 
 
 class OldBlocks(Message, frozen=True, array_like=True):
