@@ -14,6 +14,7 @@ import os
 import select
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -27,6 +28,7 @@ from typing import IO, Any, Self
 import msgspec
 
 from xtreemos.fabric import rpc
+from xtreemos.foundation.ipc.socketpaths import address_of
 from xtreemos.foundation.linux.process_exit import is_ending, stat_fields
 from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs.fuse.constants import MINOR_VARIABLE
@@ -188,17 +190,23 @@ class MountProcess(Process):
         return ask(self.control, method, params)
 
 
-def ask(socket: Path, method: str, params: Mapping[str, Any] | None = None) -> Any:
-    """Make one call on a server's socket."""
+def ask(path: Path, method: str, params: Mapping[str, Any] | None = None) -> Any:
+    """Make one call on a server's socket. `Process.start` returns before a server listens, so the call waits for that."""
+    wait_for(lambda: _listens(path), f"the server at {path}")
 
     async def call() -> Any:
-        peer = await rpc.connect_unix(socket)
+        peer = await rpc.connect_unix(path)
         try:
             return await peer.call(method, dict(params or {}), timeout_s=60)
         finally:
             peer.close()
 
     return asyncio.run(call())
+
+
+def _listens(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe, address_of(path) as address:
+        return probe.connect_ex(address) == 0
 
 
 def _unmount(path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import threading
 from pathlib import Path
@@ -63,10 +62,8 @@ def write(folder, count=FILES):
 
 
 def lacking(grid):
-    """Return what the metadata server says of missing copies; nothing while it starts."""
-    with contextlib.suppress(rpc.NoConnection):
-        return calls.answer_of(ask(grid.mrc_socket, "mrc.repairs", calls.params(Repairs())), Lacking)
-    return Lacking(left_s=-1)
+    """Return what the metadata server says of missing copies."""
+    return calls.answer_of(ask(grid.mrc_socket, "mrc.repairs", calls.params(Repairs())), Lacking)
 
 
 def columns(grid, node, ino=0):

@@ -80,11 +80,8 @@ def _lost(grid):
 
 
 def _has_told_all(grid):
-    """Tell whether the metadata server runs, and the object servers have answered all deletions."""
-    try:
-        return not ask(grid.mrc_socket, "mrc.status", calls.params(messages.Status(messages.Who(0))))["garbage"]
-    except rpc.NoConnection:
-        return False
+    """Tell whether the object servers have answered all deletions."""
+    return not ask(grid.mrc_socket, "mrc.status", calls.params(messages.Status(messages.Who(0))))["garbage"]
 
 
 def _inode_count(folder):
