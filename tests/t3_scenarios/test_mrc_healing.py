@@ -519,6 +519,23 @@ def test_a_block_that_fits_the_own_checksum_is_preferred_to_that_of_the_first_so
     with_osds(tmp_path, use, *NODES)
 
 
+def test_replicas_agree_on_a_block_that_one_has_as_a_hole_and_another_as_zeros(tmp_path):
+    async def use(osds):
+        async with World(osds).running(copies=3) as world:
+            ino = await world.write("f", b"first")
+            await world.change(ino, 5 * SUM_BYTES, b"last")
+            await world.snapshot("s")
+            await world.change(ino, 0, b"new", anew=True)
+            await world.settle()
+            for osd in ("n2", "n1"):  # once it is healed, n2 sends the block as a hole; n3 sends zeros
+                flip(*kept_blocks(world, osd, ino)[max(world.then), 2])
+                assert await world.scrub() == {ino}
+                await until(lambda osd=osd: not osds.servers[osd].store.damage.rows)
+            await world.check_all()
+
+    with_osds(tmp_path, use, *NODES)
+
+
 def test_a_server_whose_healing_never_ends_loses_its_replica(tmp_path):
     async def endless(_call):
         return Healed(0, 0, 0, 1 << 62)

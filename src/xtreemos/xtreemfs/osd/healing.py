@@ -124,7 +124,8 @@ class Heal:
             self._sent += len(data)
             if is_current:
                 self._refusal = f"block {block} differs between the replicas, or the file has been written since"
-            yield _Offer(bytes(data), found.length, found.epoch, is_current)
+            size = min(SUM_BYTES, found.length - message.at)  # a hole comes without bytes, and equals a block of zeros
+            yield _Offer(bytes(data).ljust(size, b"\0"), found.length, found.epoch, is_current)
 
     def _give_up(self) -> None:
         self._bad += 1
