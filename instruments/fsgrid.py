@@ -14,7 +14,6 @@ import os
 import select
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -28,7 +27,6 @@ from typing import IO, Any, Self
 import msgspec
 
 from xtreemos.fabric import rpc
-from xtreemos.foundation.ipc.socketpaths import address_of
 from xtreemos.foundation.linux.process_exit import is_ending, stat_fields
 from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs.fuse.constants import MINOR_VARIABLE
@@ -190,12 +188,11 @@ class MountProcess(Process):
         return ask(self.control, method, params)
 
 
-def ask(path: Path, method: str, params: Mapping[str, Any] | None = None) -> Any:
-    """Make one call on a server's socket. `Process.start` returns before a server listens, so the call waits for that."""
-    wait_for(lambda: _listens(path), f"the server at {path}")
+def ask(socket: Path, method: str, params: Mapping[str, Any] | None = None) -> Any:
+    """Make one call on a server's socket. NoConnection: no server has listened there within READY_S."""
 
     async def call() -> Any:
-        peer = await rpc.connect_unix(path)
+        peer = await _connect(socket)
         try:
             return await peer.call(method, dict(params or {}), timeout_s=60)
         finally:
@@ -204,9 +201,16 @@ def ask(path: Path, method: str, params: Mapping[str, Any] | None = None) -> Any
     return asyncio.run(call())
 
 
-def _listens(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as probe, address_of(path) as address:
-        return probe.connect_ex(address) == 0
+async def _connect(socket: Path) -> rpc.Peer:
+    """Connect as soon as the server listens; `Process.start` returns earlier."""
+    end = time.monotonic() + READY_S
+    while True:
+        try:
+            return await rpc.connect_unix(socket)
+        except rpc.NoConnection:
+            if time.monotonic() > end:
+                raise
+        await asyncio.sleep(0.02)
 
 
 def _unmount(path: Path) -> None:
