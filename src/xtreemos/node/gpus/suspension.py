@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -35,8 +36,11 @@ LOCK_S: Final = 30.0
 """A process must finish the work that it has submitted to the card in this time."""
 ASK_S: Final = 150.0
 COPY_S: Final = 600.0
+SAVE_S: Final = 600.0
+"""A save begins no step after this time. The job can delay each step, and other jobs' checkpoints wait for the save."""
 RUNNING, LOCKED, CHECKPOINTED = "running", "locked", "checkpointed"
 _RECORD_BYTES_MAX: Final = 4096
+_UVM_AREA: Final = re.compile(rf"^([0-9a-f]+)-([0-9a-f]+) \S+ \S+ \S+ \d+ +/dev/{UVM}$".encode(), re.MULTILINE)
 _FAILED: Final = "failed"
 _ENV: Final = (f"PATH={driver.TOOLS}:{PROGRAMS}", f"LD_LIBRARY_PATH={driver.LIBRARIES}", "LC_ALL=C")
 
@@ -68,39 +72,47 @@ def unified_bytes(pids: Iterable[int]) -> int:
 
 def _unified_bytes_of(pid: int) -> int:
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has ended
-        areas = re.findall(rf"^(\w+)-(\w+) .* /dev/{UVM}$", Path(f"/proc/{pid}/maps").read_text(errors="replace"), re.MULTILINE)
+        areas = _UVM_AREA.findall(Path(f"/proc/{pid}/maps").read_bytes())  # as text, a carriage return in a name would begin a line
         return sum(int(end, 16) - int(start, 16) for start, end in areas)
     return 0
 
 
 class Suspension:
-    """The GPU state of one attempt. `pids` returns the attempt's present processes."""
+    """The GPU state of one attempt, for one save or restore. `pids` returns the attempt's present processes."""
 
     def __init__(self, folder: Path, execute: Execute, pids: Callable[[], Sequence[int]]) -> None:
         self._path = folder / FILE
         self._execute = execute
         self._pids = pids
+        self._save_ends_s = time.monotonic() + SAVE_S
 
     async def lock(self, uuid: str, pids: Sequence[int]) -> None:
         """Block the CUDA calls of these processes. Call `restore` and `unlock` afterwards, whatever happens. Raises XosError."""
         inner = tuple(filter(None, map(pid_inside, pids)))
         if len(inner) > PROCESSES_MAX:
             raise NotSaved(f"more than {PROCESSES_MAX} of its processes use the GPU")
-        for pid in inner:
+        for pid in self._in_time(inner):
             try:
                 await self._state(pid)
             except NotSaved as error:
                 hint = "; if that process is a forked worker, start it by `spawn` or `forkserver`" if len(inner) > 1 else ""
                 raise NotSaved(f"its process {pid} has the GPU open, but {error.message}{hint}") from error
         self._write(_Record(uuid, inner))
-        for pid in inner:
+        for pid in self._in_time(inner):
             await self._act("lock", pid, "--timeout", f"{LOCK_S * 1000:.0f}")
 
     async def checkpoint(self) -> None:
         """Move the state of the locked processes into their memory. Raises XosError."""
         record = self._read()
-        for pid in record.pids:
+        for pid in self._in_time(record.pids):
             await self._risk(record, "checkpoint", pid, CHECKPOINTED)
+
+    def _in_time(self, pids: Iterable[int]) -> Iterator[int]:
+        """Yield the processes for the next step of a save. Raises NotSaved between two steps, which damages no process."""
+        for pid in pids:
+            if time.monotonic() > self._save_ends_s:
+                raise NotSaved(f"saving the state of its GPU has taken more than {SAVE_S:g} s")
+            yield pid
 
     async def restore(self, uuid: str, *, always_maps: bool = False) -> None:
         """Put the state of all checkpointed processes on a card. Raises NotSaved if a process may be damaged, and jobd's errors."""

@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import itertools
+import mmap
+import os
+from types import SimpleNamespace
 
 import pytest
 
@@ -100,6 +103,33 @@ def test_a_process_that_ends_during_its_checkpoint_leaves_the_others_running(tmp
         return await state.unlock()
 
     assert (asyncio.run(save()), driver.states[PIDS[0]]) == (False, "running")
+
+
+@pytest.mark.parametrize("slow_call", range(3 * len(PIDS) - 1))
+def test_a_save_that_takes_too_long_begins_no_further_step_and_costs_no_work(tmp_path, monkeypatch, slow_call):
+    driver = Driver()
+    monkeypatch.setattr(suspension, "time", SimpleNamespace(monotonic=lambda: 601.0 * (driver.count > slow_call)))
+    state = Suspension(tmp_path, driver.execute, lambda: PIDS)
+
+    async def save():
+        await state.lock("GPU-a", PIDS)
+        await state.checkpoint()
+
+    with pytest.raises(NotSaved, match="more than 600 s"):
+        asyncio.run(save())
+    assert driver.count == slow_call + 1
+    if (tmp_path / suspension.FILE).exists():
+        asyncio.run(state.restore("GPU-a"))
+        asyncio.run(state.unlock())
+    assert (set(driver.states.values()), driver.damaged) == ({"running"}, set())
+
+
+def test_the_name_of_a_mapped_file_is_not_taken_for_a_line_of_the_memory_map(tmp_path):
+    path = tmp_path / "x\rzz-zz y /dev/nvidia-uvm"
+    path.parent.mkdir(parents=True)
+    path.write_bytes(b"x")
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ):
+        assert suspension.unified_bytes([os.getpid()]) == 0
 
 
 @pytest.mark.parametrize("record", [b"", b'{"uuid": "a=b,c", "pids": [11]}', b'{"uuid": "a", "pids": ["--help"]}'])
