@@ -38,6 +38,12 @@ def test_squeue_shows_the_limits_of_any_detached_job(fields, line):
     assert squeue(listed(**fields)) == line
 
 
+def test_the_trackable_resources_count_the_gpus_of_all_nodes():
+    job = listed(course=DetachedOptions(parts=Parts(3, 2.0, 1 << 20, 2)))
+    [line] = scontrol.scontrol(["-o", "show", "job"], {}, words.Grid(jobs=lambda: [job])).listing.lines
+    assert "TRES=cpu=6,mem=3M,node=3,gres/gpu=6" in line.split()
+
+
 def test_scontrol_shows_and_lowers_the_time_limit_of_any_detached_job():
     job = listed(wall_s=600.0, cpus=2.0)
     grid = words.Grid(jobs=lambda: [job])

@@ -129,7 +129,9 @@ def _memory_mib(job: Job) -> int:
 
 def _tres(job: Job) -> str:
     memory = f",mem={_memory_mib(job)}M" if _memory_mib(job) else ""
-    return f"cpu={figure(job, 'cpus', 1)}{memory},node={figure(job, 'nodes', 1)}"
+    nodes = figure(job, "nodes", 1)
+    gpus = f",gres/gpu={figure(job, 'gpus') * nodes}" if figure(job, "gpus") else ""
+    return f"cpu={figure(job, 'cpus', 1)}{memory},node={nodes}{gpus}"
 
 
 COLUMNS: dict[str, Column] = {
