@@ -226,6 +226,7 @@ def test_a_personal_grid_gives_each_task_one_of_the_cards_that_its_person_has_na
     see, (small, _large) = "sh -c 'echo ${CUDA_VISIBLE_DEVICES-unset}/$CUDA_DEVICE_ORDER/$XOS_GPUS'", uuids(grid)
     try:
         anna("xos personal up --gpus 1")
+        assert "does not change that earlier choice" in anna("CUDA_VISIBLE_DEVICES=0 xos personal up")
         assert anna(f"xos run -- {see}; CUDA_VISIBLE_DEVICES=0 xos run -- {see}") == "//\n0//\n"
         holder = anna("xos sub --gpus 1 -- sh -c 'touch holds; exec sleep 1000'").strip()
         until(lambda: anna("ls") == "holds\n", "the first job has the card")

@@ -56,12 +56,17 @@ def up(
 ) -> None:
     """Start your personal grid and log in to it. The first call founds it."""
     with _own_grid() as places:
+        from xtreemos.foundation.gpus import VISIBLE
         from xtreemos.node.gpus import device_order
         from xtreemos.node.personal import grid
 
         record = grid.up(places, nodes, new_ports=new_ports, gpus=gpus)
         if record.gpus:
             print(f"jobs can book these GPUs of this machine: {device_order.names(record.gpus)}")
+            if gpus is None and VISIBLE in os.environ:
+                print(
+                    f"xos: your {VISIBLE} does not change that earlier choice; `--gpus all` lends only its cards", file=sys.stderr
+                )
         print(f"your grid is up, and you are logged in as {record.user}@personal; try: xos run -- hostname")
 
 
