@@ -110,12 +110,15 @@ def wait_saved(grid, job):
 @pytest.mark.guard
 def test_a_node_offers_checkpoints_only_after_its_self_test(grid):
     assert b"acts as --retry" in grid.sh("xos run --cwd home --gpus 1 --checkpoint-every 1h -- true").stderr
+    waiting = grid.out("xos sub --cwd home --gpus 1 --checkpoint-every 1s --on gpu_checkpoints -- sleep 1000").strip()
     assert "only root" in refusal(grid, "xos doctor --gpu-checkpoints")
     with fault(grid, "n1", "silent"):
         code, rows = self_test(grid, "n1")
     assert (code, {row["name"] for row in rows if row["state"] == "fail"}) == (1, {"compare"})
     assert self_test(grid, "n2")[0] == 0
     until(lambda: offering(grid) == {"n2"}, "only n2 offers checkpoints")
+    wait_saved(grid, waiting)
+    grid.out(f"xos kill -9 {waiting}; xos wait {waiting}; true")
     assert self_test(grid, "n1")[0] == 0
     until(lambda: offering(grid) == {"n1", "n2"}, "both nodes offer checkpoints")
     assert b"the self-test has passed" in grid.sh("xos doctor --json", user=None, node="n1").stdout

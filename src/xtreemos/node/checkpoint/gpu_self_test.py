@@ -181,7 +181,7 @@ def _test_kind(paths: NodePaths, cards: Sequence[Card]) -> list[Check]:
                 "card",
                 "fail",
                 "jobs have booked all cards of this kind",
-                "nothing was tested; an earlier result still holds",
+                "nothing was tested; any earlier result still holds",
                 "xos pause, and try again later",
             )
         ]

@@ -76,7 +76,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, NoSuchMethod
-from xtreemos.foundation import filescope, query
+from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.util.async_tasks import Tasks
 from xtreemos.names import unix_name
 from xtreemos.transfer.launch import ONLY_TRUSTED
@@ -188,6 +188,8 @@ class AgentCore:
         chosen = await self.imaging.resolved(chosen, hello, self.own_job, wrapper=wrapper)
         chosen = await self._folders.resolved(chosen, hello, has_sandbox=not await is_personal_grid(self.registry, self.vo))
         if chosen.keep_s is None or not chosen.gpu_count or chosen.resume:
+            return chosen
+        if query.parse(gpus.CHECKPOINTS) in query.conditions(query.parse(chosen.where)):  # the user prefers to wait for such a node
             return chosen
         standing = await self.registry.standing_on() if self.registry and not other_user else standing
         return chosen if await self._count_nodes(chosen, standing) else with_retry_only(chosen)

@@ -103,7 +103,7 @@ class CardStates(JobHook):
         if len(running.cards) > 1 or running.part:
             return "holds a GPU, and only a job with a single GPU can be saved"
         if running.keep_s is None or running.into:
-            return "holds a GPU, which is saved only if the job was submitted with --checkpoint-every"
+            return "holds a GPU, and was submitted without --checkpoint-every, or while no node that was up could checkpoint it"
         if is_optional:
             return "holds a GPU, so it is not moved for an optional reason such as load balancing"
         if self.trouble or card is None:
