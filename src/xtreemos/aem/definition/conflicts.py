@@ -109,7 +109,9 @@ DEPENDENCIES: Final = (
     ),
     Dependency(("--json",), "--why", "--json is for the output of --why", "add --why, or put --json behind the program's name"),
 )
-NO_SAVING_NODE: Final = "no node that is up can both run this job and checkpoint its GPU (`--on gpu_checkpoints` would wait for one)"
+NO_SAVING_NODE: Final = (
+    "no node that is up can both run this job and checkpoint its GPU (`--on gpu_checkpoints` would wait for one)"
+)
 KEEP_AS_RETRY: Final = "so --checkpoint-every acts as --retry: the job starts anew if its node fails"
 
 
