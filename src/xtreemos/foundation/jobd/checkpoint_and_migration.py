@@ -27,9 +27,13 @@ from xtreemos.foundation.jobd.job import Job
 from xtreemos.foundation.jobd.loop import Loop
 from xtreemos.foundation.jobd.model import SAVED_NAME, NotSaved
 from xtreemos.foundation.linux.cgroups import Cgroups
+from xtreemos.foundation.linux.process_exit import stat_fields
 
 LOOK_S = 0.002
 STILL_S = 5.0  # a process that waits for a server stands still only when it has its answer
+# States of threads in a frozen group. The kernel counts a thread as frozen while it waits for a child to execute a program, but
+# CRIU would wait for that thread in vain. A thread that is still runnable may be about to begin such a wait.
+RUNNABLE, IN_VFORK = "R", "D"
 
 
 class Wanted(msgspec.Struct, frozen=True):
@@ -87,9 +91,9 @@ class Hold:
             self._fail("it has ended")
         elif time.monotonic() > self._until_s:
             self._fail(f"it did not stand still within {STILL_S:g} s")
-        elif not self._cgroups.frozen(group):
+        elif not self._cgroups.frozen(group) or RUNNABLE in (states := _thread_states(group.v2)):
             self._loop.call_later(LOOK_S, self._look)
-        elif _is_in_vfork(group.v2):
+        elif IN_VFORK in states:
             self._cgroups.thaw(group)
             self._loop.call_later(LOOK_S, self._freeze)
         elif self._wanted.replaces and self._job.is_ending():
@@ -183,10 +187,9 @@ def _lines_of(*logs: Path) -> Iterator[str]:
             yield from lines
 
 
-def _is_in_vfork(group: Path) -> bool:
-    """Tell whether a thread of a frozen group waits for a child to execute a program. The kernel counts it as frozen, but CRIU would wait for it in vain."""
+def _thread_states(group: Path) -> set[str]:
+    states = set()
     for thread in (group / "cgroup.threads").read_text().split():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            if Path(f"/proc/{thread}/stat").read_bytes().rpartition(b") ")[2].startswith(b"D"):
-                return True
-    return False
+            states.add(stat_fields(int(thread))[0])
+    return states
