@@ -183,7 +183,7 @@ def _share(
         request.check(chosen, counts)
     wanted = request.by_node(counts) if request.is_given else [count * per_task or job.cards for count in counts]
     if wanted[0] > job.cards:
-        chosen.remark(f"the step wants {wanted[0]} GPUs on a node, but the job has only {job.cards}; the step runs with those")
+        chosen.remark(f"the step wants {wanted[0]} GPUs on a node, but the job has only {job.cards}, so the step gets {job.cards}")
     if binding is None and (per_task or tasks_per_card):
         binding = cards.Binding(cards_each=per_task, tasks_each=tasks_per_card)
     held = [min(count, job.cards) for count in wanted]

@@ -64,9 +64,8 @@ def up(
         if record.gpus:
             print(f"jobs can book these GPUs of this machine: {device_order.names(record.gpus)}")
             if gpus is None and VISIBLE in os.environ:
-                print(
-                    f"xos: your {VISIBLE} does not change that earlier choice; `--gpus all` lends only its cards", file=sys.stderr
-                )
+                hint = "to lend only the GPUs that the variable names, add --gpus all"
+                print(f"xos: your {VISIBLE} does not change that earlier choice; {hint}", file=sys.stderr)
         print(f"your grid is up, and you are logged in as {record.user}@personal; try: xos run -- hostname")
 
 
